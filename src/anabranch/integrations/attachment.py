@@ -16,13 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.integrations.spread.arguments import shares_gradients
 from anabranch.integrations.spread.connection import open_spread_session
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
 from anabranch.optim.stored import is_plain_value
-from anabranch.strategies import Allreduce, Strategy, catalogue
+from anabranch.strategies import Strategy, catalogue
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
@@ -176,7 +176,7 @@ class Attachment:
 
     @property
     def _has_local_weights(self) -> bool:
-        return self.replica.size > 1 and not shares_gradients(self.replica.strategy)
+        return self.replica.size > 1 and not capabilities_of(self.replica.strategy).shares_gradients
 
     def abort(self, error: BaseException) -> None:
         """Detach from the trainer, and report `error` to the other ranks."""
@@ -203,7 +203,7 @@ class Attachment:
             state = self._final_state if checksums == self._final_checksums else {}
         tensors = {_STRATEGY + name: tensor for name, tensor in state.items()}
         # Under allreduce all ranks have the optimizer state that the framework saves.
-        optimizers = [] if isinstance(self.replica.strategy, Allreduce) else self._optimizers
+        optimizers = [] if capabilities_of(self.replica.strategy).averages_gradients else self._optimizers
         entries: list[dict[int, dict[str, Any]]] = []
         for number, optimizer in enumerate(optimizers):
             entries.append({})

@@ -4,10 +4,9 @@ Two runs that differ by whole rounds have the same start (the broadcast of the w
 synchronization). Their difference is therefore the steady state, whatever the strategy does.
 """
 
-import math
 from collections.abc import Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass
 from itertools import repeat
 from typing import NamedTuple
 
@@ -26,8 +25,8 @@ from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.simulation.stage import ClusterBackend, SimulationContext
 from anabranch.simulation.timing import PlaceholderRows, time_task
-from anabranch.strategies import Allreduce, NullJournal, Strategy, Task
-from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of
+from anabranch.strategies import NullJournal, Strategy, Task
+from anabranch.strategies.declaration import get_capabilities
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import FixedEpochs
 from anabranch.strategies.task_state import Scope
@@ -37,14 +36,6 @@ from anabranch.types import Batch
 _OUTER_UPDATES = 2  # An outer step also forms the outer gradient and resets the local weights.
 _MIN_STEPS, _MIN_IRREGULAR_STEPS = 2, 12
 _MAX_ROUND = 20_000
-
-
-def get_capabilities(strategy: Strategy) -> Capabilities:
-    """Return what the class of `strategy` declares, with the parameter servers and stages of this object."""
-    capabilities = capabilities_of(strategy)
-    return replace(
-        declaration_of(type(strategy)) or capabilities, hosting=capabilities.hosting, parts=capabilities.parts
-    )
 
 
 class Cost(NamedTuple):
@@ -88,16 +79,13 @@ class RoundSimulator:
         return meter.peak
 
     def count_steps(self) -> int:
-        """Return the length of a few whole rounds, from the strategy's options whose names end in "every"."""
-        strategy: object = self.strategy
-        names = [field.name for field in fields(strategy)] if is_dataclass(strategy) else ["every"]
-        intervals = [getattr(strategy, name, 1) for name in names if name.endswith("every")]
-        if getattr(strategy, "every", 1) is None:
+        """Return the number of steps in a few whole rounds."""
+        capabilities = get_capabilities(self.strategy)
+        if capabilities.exchange.round_length == "epoch":
             raise UsageError(f"It synchronizes once per epoch, and a plan has no epochs. Add {flag('every')} N.")
-        length = math.lcm(*(interval for interval in intervals if isinstance(interval, int) and interval > 0))
+        length = capabilities.exchange.cycle
         if length > _MAX_ROUND:
             raise UsageError(f"A round of {length:,} steps is too long to simulate. Use at most {_MAX_ROUND:,}.")
-        capabilities = get_capabilities(self.strategy)
         is_regular = capabilities.steps in ("together", "in rounds") and not capabilities.asynchronous
         least = _MIN_STEPS if is_regular and not self.topology.cluster.stragglers else _MIN_IRREGULAR_STEPS
         return length * -(-least // length)
@@ -136,7 +124,8 @@ class RoundSimulator:
         size = self.worker.layout.gradient_bytes
         weights = torch.float64 if size == 8 else torch.float32
         # The other built-in strategies add the gradient to state in the weights' dtype before they send anything.
-        is_sent = get_capabilities(self.strategy).kind in (Allreduce, None)
+        capabilities = get_capabilities(self.strategy)
+        is_sent = capabilities.kind is None or capabilities.averages_gradients
         return weights, torch.bfloat16 if size == 2 and is_sent else weights
 
 

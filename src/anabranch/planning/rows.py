@@ -5,8 +5,9 @@ from dataclasses import replace
 from anabranch.errors import UsageError, flag
 from anabranch.planning.bandwidth import StepTimeCurve
 from anabranch.planning.figures import TARGET_UTILIZATION, PlanRow
-from anabranch.planning.rounds import Cost, RoundSimulator, get_capabilities
+from anabranch.planning.rounds import Cost, RoundSimulator
 from anabranch.simulation.sweep import compute_speed_up
+from anabranch.strategies.declaration import get_capabilities
 
 _UNLIMITED = 1e18  # bytes per second
 

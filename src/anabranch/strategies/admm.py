@@ -28,7 +28,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.admm_parts import PenaltySchedule, TiedPart
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -80,6 +80,10 @@ class ADMM:
                 f"{flag('copy_penalty')} {self.penalty:g} exceeds the maximum ADMM penalty, {flag('copy_cap')} "
                 f"{self.cap:g}. Use {flag('copy_cap')} {self.penalty:g} or more."
             )
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="neither", by_allreduce=True, round_length=1)  # activations, and sums within a part
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train this rank's stage of the network (a block of consecutive layers) with ADMM."""

@@ -26,7 +26,7 @@ from anabranch.comm.compression import NONE, check_compression, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.overlap import resolve_overlap
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check_push
 from anabranch.strategies.sending import PUSH_HELP, Averager, balance_option, compress_option
@@ -78,6 +78,12 @@ class Allreduce:
                 f"{flag('balance')} cannot be combined with {flag('overlap')}, which sends a gradient before it can be "
                 "weighted by the worker's batch size. Remove one of them."
             )
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        is_plain = self.push == GRADIENTS  # sufficient factors belong to whole matrices
+        exchange = Exchange(content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain)
+        return exchange.with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously: every rank takes the same step with the mean gradient."""

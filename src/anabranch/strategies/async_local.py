@@ -19,7 +19,7 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.syncer import (
@@ -52,6 +52,10 @@ class AsyncLocal:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_syncer(self.hosting, self.compress)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=self.every).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Run the server on rank 0, and train on the other ranks."""

@@ -36,7 +36,7 @@ from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.outer import (
     average_updates,
@@ -95,6 +95,11 @@ class Averaging:
             raise UsageError(
                 f"{flag('balance')} cannot be combined with {flag('take_part')} below 1. Remove one of them."
             )
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
+        return replace(exchange, client_fraction=self.take_part, local_gradients=True)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and average the updates of all ranks after each round."""

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.outer import train_in_rounds
 from anabranch.strategies.sending import compress_option, weight_option
 from anabranch.strategies.task import Task
@@ -61,6 +61,10 @@ class BMUF:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return describe_rounds(self.every, self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and apply the averaged update with block momentum after each round."""

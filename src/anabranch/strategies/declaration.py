@@ -1,10 +1,12 @@
 """The `Capabilities` of a strategy: the options and requirements that it declares to the rest of the library.
 
-A built-in strategy declares them with `@declared`. For a user-defined class or object, only this module infers them
-from its attributes.
+A built-in strategy declares them with `@declared`, and those that depend on its options in a method
+`describe_exchange`, which any strategy may have. For other user-defined classes or objects, only this module infers
+them from their attributes.
 """
 
 import inspect
+import math
 import sys
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
@@ -14,6 +16,8 @@ from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, Literal, TypeVar, get_type_hints
 
+from anabranch.comm.compression import NONE
+from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
@@ -38,6 +42,71 @@ Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"
 - "late": Each step starts from stale weights.
 - "otherwise": None of these.
 """
+
+
+@dataclass(frozen=True, kw_only=True)
+class Exchange:
+    """What the workers of a strategy exchange, and how often. A strategy's method `describe_exchange` returns it.
+
+    The defaults claim nothing.
+
+    Attributes:
+        content: "gradients", "weights" (or their changes) or "neither". None if it is unknown. Synchronous workers
+            that exchange gradients must all apply the same update in every step.
+        by_allreduce: Whether it is summed with `comm.allreduce`, unless it is compressed.
+        round_length: Number of steps between two updates that a worker sends, or "epoch". None if it is unknown.
+        other_intervals: Numbers of steps between other recurring messages, such as fetches.
+        elementwise: Whether training parts of the weights separately equals training the whole, given an optimizer
+            with that property.
+        needs_full_model: The name of the strategy or option that would be another algorithm on a part of the weights.
+            If there is none and `elementwise` is false, a part is only divided into other blocks or fragments.
+        codec: Name of the compression.
+        client_fraction: Fraction of the workers that train in each round.
+        synchronous_epochs: Number of epochs of gradient averaging before the first round. None means half of them.
+        local_gradients: Whether it calls `objective.gradient` only for local steps, without communicating.
+    """
+
+    content: Literal["gradients", "weights", "neither"] | None = None
+    by_allreduce: bool = False
+    round_length: int | Literal["epoch"] | None = None
+    other_intervals: tuple[int, ...] = ()
+    elementwise: bool = False
+    needs_full_model: str = ""
+    codec: str = NONE
+    client_fraction: float = 1.0
+    synchronous_epochs: int | None = 0
+    local_gradients: bool = False
+
+    @property
+    def cycle(self) -> int:
+        """The number of steps after which all messages repeat. A round that is not given in steps counts as 1."""
+        return math.lcm(self.round_length if isinstance(self.round_length, int) else 1, *self.other_intervals)
+
+    def with_codec(self, codec: str) -> "Exchange":
+        """Return this exchange with its messages compressed by `codec`.
+
+        No codec is exactly element-wise. Even with bf16, the rounding depends on which rank sums a weight's slice.
+        """
+        return replace(
+            self,
+            codec=codec,
+            elementwise=self.elementwise and codec == NONE,
+            needs_full_model=self.needs_full_model or (codec if parse_powersgd_rank(codec) else ""),
+        )
+
+
+def describe_rounds(every: int | None, codec: str, outer_optimizer: object = None) -> Exchange:
+    """Return the `Exchange` of a strategy that averages its weights after `every` steps, or once per epoch.
+
+    An `outer_optimizer` function may create any optimizer, including one that needs whole matrices, such as Muon.
+    """
+    return Exchange(
+        content="weights",
+        by_allreduce=True,
+        round_length=every or "epoch",
+        elementwise=outer_optimizer is None,
+        needs_full_model="" if outer_optimizer is None else "outer_optimizer",
+    ).with_codec(codec)
 
 
 @dataclass(frozen=True)
@@ -160,6 +229,9 @@ class Capabilities:
         summary: Description in `--help`.
         kind: The class of a built-in strategy. None for a user's strategy.
         custom_fields: The fields of a user's strategy that the command line can set.
+        exchange: What the workers exchange, and how often. It depends on the options, so only an object has one.
+        sends_activations: Whether it sends the inputs and output gradients of layers. Only known for an object.
+        balances: Whether it divides the examples by the workers' speed. Only known for an object.
     """
 
     takes: dict[str, str]
@@ -181,6 +253,19 @@ class Capabilities:
     summary: str = ""
     kind: type[Strategy] | None = None
     custom_fields: tuple[CustomField, ...] = ()
+    exchange: Exchange = Exchange()
+    sends_activations: bool = False
+    balances: bool = False
+
+    @property
+    def shares_gradients(self) -> bool:
+        """Whether all ranks apply the same update in every step, so that their optimizers stay identical."""
+        return self.exchange.content == "gradients" and not self.asynchronous
+
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether every step applies the mean gradient of all ranks, as DDP does."""
+        return self.shares_gradients and self.exchange.by_allreduce
 
     @property
     def asynchronous(self) -> bool:
@@ -274,15 +359,65 @@ def capabilities_of(strategy: Any) -> Capabilities:
     hosting, exact = hosting_of(strategy), declaration_of(type(strategy))
     inherited = next(filter(None, map(declaration_of, type(strategy).__mro__)), None)
     self_contained = inherited.self_contained if inherited else not hasattr(strategy, "hosting")
-    in_backward = getattr(strategy, "overlap", False) or getattr(strategy, "push", "gradients") != "gradients"
+    sends_activations = getattr(strategy, "push", "gradients") != "gradients"
+    balances = bool(getattr(strategy, "balance", False))
+    in_backward = getattr(strategy, "overlap", False) or sends_activations
     return Capabilities(
         takes={"hosting": "hosting"} if hosting and hosting.kind != "shared" else {},
         hosting=hosting,
         counted=False,
-        self_contained=self_contained and not getattr(strategy, "balance", False),
+        self_contained=self_contained and not balances,
         controls_steps=bool(in_backward) or _skips_rounds(strategy),
         parts=strategy.parts if exact and exact.parts else None,
+        exchange=exchange_of(strategy),
+        sends_activations=sends_activations,
+        balances=balances,
     )
+
+
+def get_capabilities(strategy: Strategy) -> Capabilities:
+    """Return what the class of `strategy` declares, with everything that depends on the options of this object."""
+    own = capabilities_of(strategy)
+    by_options = {
+        name: getattr(own, name) for name in ("hosting", "parts", "exchange", "sends_activations", "balances")
+    }
+    return replace(declaration_of(type(strategy)) or own, **by_options)
+
+
+def get_tuning_capabilities(strategy: Strategy) -> Capabilities:
+    """Return the capabilities of an object, with those of its nearest declared class that select hyperparameters."""
+    own = capabilities_of(strategy)
+    nearest = next(filter(None, map(declaration_of, type(strategy).__mro__)), own)
+    # The learning rate of an object is tuned in copies, which needs a dataclass field.
+    ruled = rule_of(strategy) is not None and "rule" in getattr(strategy, "__dataclass_fields__", ())
+    inherited = {name: getattr(nearest, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
+    return replace(own, ruled=ruled, **inherited)
+
+
+def declares_exchange(strategy: object) -> bool:
+    """Return whether the class of `strategy` itself, and not only a base class, has a method `describe_exchange`."""
+    return "describe_exchange" in vars(type(strategy))
+
+
+def exchange_of(strategy: Any) -> Exchange:
+    """Return what the workers of the object `strategy` exchange.
+
+    Without a declaration of its own, the intervals are guessed from the fields whose names end in "every". A subclass
+    inherits the rest, but is not taken to be element-wise.
+    """
+    exchange = strategy.describe_exchange() if hasattr(type(strategy), "describe_exchange") else Exchange()
+    if not isinstance(exchange, Exchange):
+        raise UsageError(
+            f"{type(strategy).__name__}.describe_exchange returned {exchange!r}. Return an "
+            "anabranch.strategies.declaration.Exchange."
+        )
+    if declares_exchange(strategy):
+        return exchange
+    names = [field.name for field in fields(strategy) if field.name.endswith("every")] if is_dataclass(strategy) else []
+    intervals = tuple(n for name in names if isinstance(n := getattr(strategy, name, 0), int) and n > 0)
+    every = getattr(strategy, "every", 0)
+    length: Any = "epoch" if every is None else every if isinstance(every, int) and every > 0 else None
+    return replace(exchange, round_length=length, other_intervals=intervals, elementwise=False)
 
 
 def declaration_of(kind: Any) -> Capabilities | None:

@@ -29,7 +29,7 @@ from torch.nn import functional as F
 from anabranch.comm.base import Communicator
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
 from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
@@ -83,6 +83,10 @@ class DecoupledDiLoCo:
         Fragments.create(self.every, self.fragments, self.delay)
         if self.merge not in get_args(Merge):
             raise unknown_name("merge", self.merge, get_args(Merge))
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=self.every).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Merge updates on rank 0, and train on the other ranks."""

@@ -22,8 +22,8 @@ from torch.nn import functional as F
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import Rule
-from anabranch.strategies.declaration import SIGNED_RULE, declared
-from anabranch.strategies.sending import check_not_model_parallel, compute_label_weight
+from anabranch.strategies.declaration import SIGNED_RULE, Exchange, declared
+from anabranch.strategies.sending import check_runs_on_parts, compute_label_weight
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.strategies.task_state import find_lockstep_scope
@@ -55,9 +55,13 @@ class DeMo:
     def __post_init__(self) -> None:
         check_ranges(self)
 
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="gradients", round_length=1, needs_full_model="demo")
+
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously, with the sign of the merged momentum components as the update."""
-        check_not_model_parallel(comm, "demo")
+        check_runs_on_parts(self.describe_exchange(), comm)
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         scope = find_lockstep_scope(task.objective)

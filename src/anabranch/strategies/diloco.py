@@ -24,7 +24,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.outer import (
     check_outer_optimizer,
     make_outer_rule,
@@ -70,6 +70,10 @@ class DiLoCo:
         check_ranges(self)
         check_compression(self.compress)
         check_outer_optimizer(self)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return describe_rounds(self.every, self.compress, self.outer_optimizer)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and take an outer step with all ranks after each round."""

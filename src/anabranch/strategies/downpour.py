@@ -35,7 +35,7 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.hosting import check_replicas, replica_option
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
@@ -73,6 +73,11 @@ class Downpour:
         self.hosting.check(Descend(self.rule), self.compress, self.push)
         check_quorum(self.quorum, self.hosting)
         check_replicas(self.workers_per_replica, self.hosting)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        exchange = Exchange(content="gradients", round_length=self.n_push, other_intervals=(self.n_fetch,))
+        return exchange.with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously, fetching parameters and pushing accumulated gradients."""

@@ -31,7 +31,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add
@@ -58,6 +58,10 @@ class Elastic:
         check_ranges(self)
         self.hosting.check(Add(), self.compress)
         check_quorum(self.quorum, self.hosting)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=self.every).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously, with a periodic elastic exchange between each worker and the center weights."""
@@ -96,6 +100,10 @@ class ElasticSync:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return describe_rounds(self.every, self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train with periodic synchronous elastic exchanges. Every rank holds a copy of the center weights."""

@@ -23,7 +23,7 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.objectives.base import loss_to_scalar
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add, Put
@@ -50,6 +50,10 @@ class FetchPut:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_quorum(self.quorum, self.hosting)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=1)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously: fetch the shared parameters, take a step, and overwrite them."""
@@ -84,6 +88,10 @@ class FetchAdd:
         check_ranges(self)
         self.hosting.check(Add(), self.compress)
         check_quorum(self.quorum, self.hosting)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=1).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously: fetch the shared parameters, take a step, and add the difference to them."""

@@ -19,7 +19,7 @@ from typing import Literal, get_args
 from anabranch.comm.base import Communicator, RequestGroup
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -47,6 +47,10 @@ class Gossip:
         check_ranges(self)
         if self.neighbours not in get_args(Graph):
             raise unknown_name("neighbor graph", self.neighbours, get_args(Graph))
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=self.every, elementwise=True)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard while exchanging weights with neighbors, and average all ranks at the end."""

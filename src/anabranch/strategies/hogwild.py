@@ -21,7 +21,7 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.task import Task
@@ -45,6 +45,10 @@ class Hogwild:
 
     def __post_init__(self) -> None:
         self.hosting.check(Descend(self.rule))
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="weights", round_length=1)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously on weights in shared memory."""

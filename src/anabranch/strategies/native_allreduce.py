@@ -5,20 +5,22 @@ from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import flag
 from anabranch.strategies import catalogue
 from anabranch.strategies.base import Strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.declaration import capabilities_of, declares_exchange
 from anabranch.utils.notices import notice
-
-_WITHOUT_ALLREDUCE = frozenset({"gossip", "signsgd", "demo"})  # the synchronous strategies that exchange no sums
 
 
 def explain_strategy(strategy: Strategy) -> str | None:
     """Return why `strategy` exchanges its updates without an allreduce, or None if it may use one."""
-    name = catalogue.name_of(strategy)
-    if capabilities_of(strategy).asynchronous or name in _WITHOUT_ALLREDUCE:
+    name, capabilities = catalogue.name_of(strategy), capabilities_of(strategy)
+    if capabilities.asynchronous:
         return f"{name or 'an asynchronous strategy'} exchanges its updates without an allreduce"
-    codec = getattr(strategy, "compress", NONE) if name else NONE
-    if codec != NONE and not parse_powersgd_rank(codec):
-        return f"the library cannot add messages that are compressed with {codec}"
+    if not declares_exchange(strategy):  # a subclass may communicate in other ways
+        return None
+    exchange = capabilities.exchange
+    if exchange.content and not exchange.by_allreduce:
+        return f"{name or type(strategy).__name__} exchanges its updates without an allreduce"
+    if exchange.codec != NONE and not parse_powersgd_rank(exchange.codec):
+        return f"the library cannot add messages that are compressed with {exchange.codec}"
     return None
 
 

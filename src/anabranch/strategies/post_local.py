@@ -14,13 +14,13 @@ once more.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.allreduce import train_synchronous_epoch
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.outer import average_updates
 from anabranch.strategies.rounds import Rounds
@@ -51,6 +51,10 @@ class PostLocal:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return replace(describe_rounds(self.every, self.compress), synchronous_epochs=self.local_after)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Average the gradients at every step for the first epochs, then switch to local SGD."""

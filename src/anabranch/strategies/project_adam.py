@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.downpour import WARM_START_HELP, Downpour
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.hosting import replica_option
@@ -64,6 +64,10 @@ class ProjectAdam:
                 f"{self.hosting} has none. Use {flag('server')} ranks:1."
             )
         self.hosting.check(Descend(self.rule), push=self.push)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="gradients", round_length=self.n_push)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train asynchronously, with each machine as one Downpour replica."""

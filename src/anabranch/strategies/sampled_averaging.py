@@ -18,14 +18,15 @@ samples "with replacement". Here this means that minibatches may overlap, not th
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from anabranch.comm.base import Communicator
+from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError, flag
 from anabranch.optim import Directions, minimize
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.outer import check_outer_optimizer, make_outer_optimizer, outer_optimizer_option, outer_step
 from anabranch.strategies.sending import Averager, weight_option
 from anabranch.strategies.shard import Draws
@@ -78,6 +79,11 @@ class SampledAveraging:
                 f"{flag('weight_by_examples')} has no effect if the workers sample from all the data. Remove it, or "
                 f"use {flag('draws', 'shard')}."
             )
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        exchange = describe_rounds(self.iterations, NONE, self.outer_optimizer)
+        return replace(exchange, elementwise=False)  # a line search chooses one step size for all weights
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Run line searches on one random minibatch per epoch, then average the weights of all ranks."""

@@ -34,7 +34,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.batch import LBFGS, Backtracking, ConjugateGradients, Direction, Search, StrongWolfe
 from anabranch.strategies.batch import BatchPlan, run_batch_worker, run_coordinator, run_shard_server
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.strategies.task import Task
@@ -101,6 +101,10 @@ class Sandblaster:
                 f"{flag('strategy')} sandblaster does not support replicated parameters. Remove {flag('copies')} "
                 f"{self.hosting.copies}, or use another strategy."
             )
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="gradients", round_length=1)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Minimize the mean loss, as the coordinator, a parameter server or a worker, depending on the rank."""

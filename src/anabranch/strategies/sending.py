@@ -18,6 +18,7 @@ from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.wrapped import find_counted
 from anabranch.strategies.balance import LoadBalancer
+from anabranch.strategies.declaration import Exchange
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
     FactorSlice,
@@ -209,6 +210,13 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
             f"{flag('split')} cannot be combined with {feature}, which needs the full model on each rank. Remove "
             f"{flag('split')}."
         )
+
+
+def check_runs_on_parts(exchange: Exchange, comm: Communicator) -> None:
+    """Raise `UsageError` if the model is split across ranks, but the strategy's `exchange` needs the full model."""
+    is_unused_codec = comm.size == 1 and exchange.needs_full_model == exchange.codec  # one worker sends nothing
+    if exchange.needs_full_model and not is_unused_codec:
+        check_not_model_parallel(comm, exchange.needs_full_model)
 
 
 class Averager:

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import Rule
-from anabranch.strategies.declaration import SIGNED_RULE, declared
+from anabranch.strategies.declaration import SIGNED_RULE, Exchange, declared
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.strategies.task_state import find_lockstep_scope
@@ -47,6 +47,10 @@ class SignSGD:
 
     def __post_init__(self) -> None:
         check_ranges(self)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return Exchange(content="gradients", round_length=1, elementwise=True)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously, with the majority sign of the workers' momenta as the update."""

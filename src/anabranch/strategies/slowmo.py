@@ -22,7 +22,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compress_option, weight_option
@@ -53,6 +53,10 @@ class SlowMo:
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return describe_rounds(self.every, self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and apply the averaged update with slow momentum after each round."""

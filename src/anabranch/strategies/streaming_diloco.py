@@ -23,7 +23,7 @@ other steps in a file.
 
 import warnings
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -32,7 +32,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
 from anabranch.strategies.outer import (
     check_outer_optimizer,
@@ -95,6 +95,11 @@ class StreamingDiLoCo:
         make_codec(self.compress)
         check_outer_optimizer(self)
         Fragments.create(self.every, self.fragments, self.delay)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
+        return replace(exchange, elementwise=False)  # a weight's turn depends on its fragment
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""

@@ -1,8 +1,8 @@
 """Warnings about a run that is too short for its schedule or its strategy to have the intended effect."""
 
 from anabranch.errors import flag
-from anabranch.strategies import PostLocal, Stopping, Strategy
-from anabranch.strategies.declaration import declaration_of, rule_of
+from anabranch.strategies import Stopping, Strategy
+from anabranch.strategies.declaration import declares_exchange, exchange_of, rule_of
 from anabranch.strategies.stopping import BySteps
 from anabranch.training.config.checks import get_model_defaults, trains_by_steps
 from anabranch.training.config.schema import Config
@@ -40,12 +40,13 @@ def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> 
         )
     if stopping.limit > 1 or config.parallel.workers == 1:
         return
-    if isinstance(strategy, PostLocal) and strategy.local_after != 0:
+    exchange = exchange_of(strategy)
+    if exchange.synchronous_epochs != 0:
         notice(
             "Post-local SGD never switches to local steps, because training ends within its first epoch. "
             f"Use {flag('strategy', 'averaging')} with {flag('every', 16)} for local steps."
         )
-    elif declaration_of(type(strategy)) and getattr(strategy, "every", 1) is None:
+    elif declares_exchange(strategy) and exchange.round_length == "epoch":
         notice(
             "The workers synchronize only once, at the end, because training ends within its first epoch. "
             f"Pass {flag('every', 16)} to synchronize every 16 steps."

@@ -29,7 +29,9 @@ from anabranch.objectives.wrapped import Counted
 from anabranch.optim.user import UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
+from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.monitor import ProgressCheck, TaskState
+from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task import Measure
 from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.status import logger
@@ -141,6 +143,7 @@ def supervise(
         task.uses_correction(_LABEL_COUNTS)
     if plan.uneven_shards:
         task.pool_statistics()
+    check_runs_on_parts(exchange_of(plan.strategy), comm)
     run_task(plan.strategy, task, comm, journal)
     if not plan.keep_best:
         return None

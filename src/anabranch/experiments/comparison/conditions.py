@@ -8,8 +8,7 @@ from anabranch.experiments.comparison.study import Cadence, get_first_rate
 from anabranch.experiments.comparison.terms import make_final_run
 from anabranch.models import DBN
 from anabranch.seeding import private_generators
-from anabranch.strategies import PostLocal
-from anabranch.strategies.catalogue import name_of
+from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.stopping import BySteps
 from anabranch.training.evaluator import Evaluator
 from anabranch.training.run import ResolvedRun
@@ -50,11 +49,7 @@ def _find_cadence(run: ResolvedRun, *, minimises: bool) -> Cadence:
     if phase.workers == 1:
         return Cadence(None, asynchronous_epoch)
     epochs = (stopping.with_epoch_length(epoch) if isinstance(stopping, BySteps) else stopping).limit
-    if isinstance(strategy, PostLocal) and epochs <= (1 if strategy.local_after is None else strategy.local_after):
+    exchange = exchange_of(strategy)
+    if epochs <= (1 if exchange.synchronous_epochs is None else exchange.synchronous_epochs):
         return Cadence(1)
-    for name in ("every", "n_push", "iterations"):
-        if hasattr(strategy, name) and (name == "every" or name_of(strategy)):
-            value = getattr(strategy, name)
-            period = epoch if value is None and name == "every" else value
-            return Cadence(period if isinstance(period, int) else None, asynchronous_epoch)
-    return Cadence(1 if name_of(strategy) else None, asynchronous_epoch)
+    return Cadence(epoch if exchange.round_length == "epoch" else exchange.round_length, asynchronous_epoch)

@@ -34,7 +34,7 @@ from anabranch.experiments.comparison.terms import (
     to_shared_arguments,
 )
 from anabranch.simulation.cluster import Cluster
-from anabranch.strategies import Averaging
+from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.one_process import OneProcess
 from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
@@ -175,9 +175,9 @@ def make_setup(
 
 def _compute_length_factor(phase: Phase[Any] | None) -> float:
     """Return how many times as long `phase` must be to make up for the workers that skip each round."""
-    if phase is None or not isinstance(strategy := phase.plan.strategy, Averaging):
+    if phase is None:
         return 1.0
-    return float(phase.workers / max(1, round(strategy.take_part * phase.workers)))
+    return float(phase.workers / max(1, round(exchange_of(phase.plan.strategy).client_fraction * phase.workers)))
 
 
 def _make_cluster(options: CompareArguments, version: int) -> Cluster:

@@ -33,7 +33,8 @@ from anabranch.integrations.spread.adapters import (
 )
 from anabranch.integrations.spread.wrappers import BufferBroadcast, check_same_weights, has_newly_loaded_state
 from anabranch.models.flat import FlatParameters, split_into_views
-from anabranch.strategies import Allreduce, Averaging, Strategy, TaskState, catalogue
+from anabranch.strategies import Strategy, TaskState, catalogue
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.notices import notice
 
@@ -102,15 +103,17 @@ class Runner:
         self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
         self._optimizer = setup.optimizers[number]
         self._built_in = bool(catalogue.name_of(strategy))
+        self._capabilities = capabilities = capabilities_of(strategy)
         self.flat = FlatParameters(list(parameters.values()), master=True)
         self._comm = wrap_for_device(setup.comm, self.flat.weights.device)
         self._ids = {id(p) for p in self.flat.parameters}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
         self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
-        agree = None if isinstance(strategy, Averaging) else self._sync_before_gradient
+        agree = None if capabilities.exchange.local_gradients else self._sync_before_gradient
         sparse = find_sparse_parameters(setup.module, self.flat.parameters)
-        self._loop = UserLoop(self.flat, self._optimizer, sparse, agree, in_place=type(strategy) is Allreduce)
+        in_place = self._built_in and capabilities.averages_gradients  # a subclass may read a gradient after the step
+        self._loop = UserLoop(self.flat, self._optimizer, sparse, agree, in_place=in_place)
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = self._scaler_prepared = False
@@ -192,7 +195,7 @@ class Runner:
 
     def average_gradients(self, scaler: Any) -> None:
         """Under `allreduce`, exchange the gradients now instead of in the optimizer's next step. Collective."""
-        if not isinstance(self._strategy, Allreduce) or self._loop.updating or self._scaler_prepared:
+        if not self._capabilities.averages_gradients or self._loop.updating or self._scaler_prepared:
             return
         if scaler is not None and scaler.is_enabled():
             self._on_scaler_step(ScalerStep(scaler, self._optimizer, fused=is_fused(self._optimizer)))
@@ -344,7 +347,7 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
 
     def _report_partial_resume(self) -> None:
-        is_stateless = isinstance(self._strategy, Allreduce) and self._strategy.compress == NONE
+        is_stateless = self._capabilities.averages_gradients and self._capabilities.exchange.codec == NONE
         if has_newly_loaded_state(self._optimizer) and not is_stateless:
             notice(
                 "The optimizer's state was loaded from a checkpoint, but the strategy's state was not. The strategy "
