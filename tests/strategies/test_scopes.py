@@ -1,12 +1,14 @@
 """The scopes of the tensors in checkpoints: replicated ones are equal on all ranks, and no large one is missed."""
 
-from dataclasses import dataclass
+from collections import defaultdict
+from dataclasses import dataclass, replace
 from functools import partial
 
 import pytest
 import torch
 from torch import nn
 
+import anabranch
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.models import mlp
@@ -168,3 +170,43 @@ def test_the_contract_rejects_a_local_optimizer_that_is_kept_as_replicated():
 def test_an_unknown_scope_is_an_error():
     with pytest.raises(UsageError, match="scope 'replicate'"):
         check_scopes(AverageEachEpoch(weights="replicate"))
+
+
+class Shrink(anabranch.Callback):
+    def __init__(self, module):
+        self.module = module
+
+    def on_epoch(self, epoch):
+        with torch.no_grad():
+            self.module.weight.mul_(0.5)
+
+
+@pytest.mark.parametrize("name", ["allreduce", "diloco"])
+@pytest.mark.parametrize("split", [True, False], ids=["split", "callback"])
+def test_the_scopes_hold_in_fit(monkeypatch, name, split):
+    save, checkpoints = Task.save, defaultdict(list)
+
+    def record(task, comm):
+        state = task.state()
+        copy = replace(state, tensors={key: x.clone() for key, x in state.tensors.items()})
+        checkpoints[state.steps, comm.rank].append(copy)
+        save(task, comm)
+
+    monkeypatch.setattr(Task, "save", record)
+    model = "mlp:64-24-10" if split else nn.Linear(64, 10)
+    options = {"model_parallel": 2} if split else {"callbacks": [Shrink(model)]}
+    strategy = build(name, every=7) if name == "diloco" else build(name)
+    anabranch.fit(model, "digits", strategy=strategy, workers=2, epochs=2, **options)
+    assert checkpoints
+    for (steps, _), states in checkpoints.items():
+        for state in states:  # The parts of a split model save in any order, so each must equal one of rank 0's.
+            assert "replicated" in state.scopes.values()
+            assert any(is_consistent([first, state]) for first in checkpoints[steps, 0])
+
+
+def is_consistent(states):
+    try:
+        check_replicated(states)
+    except BrokenContract:
+        return False
+    return True

@@ -46,9 +46,9 @@ Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"
 
 @dataclass(frozen=True, kw_only=True)
 class Exchange:
-    """What the workers of a strategy exchange, and how often. A strategy's method `describe_exchange` returns it.
+    """A description of what the workers of a strategy exchange, and how often.
 
-    The defaults claim nothing.
+    A strategy's method `describe_exchange` returns it. The defaults claim nothing.
 
     Attributes:
         content: "gradients", "weights" (or their changes) or "neither". None if it is unknown. Synchronous workers
@@ -377,21 +377,21 @@ def capabilities_of(strategy: Any) -> Capabilities:
 
 def get_capabilities(strategy: Strategy) -> Capabilities:
     """Return what the class of `strategy` declares, with everything that depends on the options of this object."""
-    own = capabilities_of(strategy)
+    inspected = capabilities_of(strategy)
     by_options = {
-        name: getattr(own, name) for name in ("hosting", "parts", "exchange", "sends_activations", "balances")
+        name: getattr(inspected, name) for name in ("hosting", "parts", "exchange", "sends_activations", "balances")
     }
-    return replace(declaration_of(type(strategy)) or own, **by_options)
+    return replace(declaration_of(type(strategy)) or inspected, **by_options)
 
 
 def get_tuning_capabilities(strategy: Strategy) -> Capabilities:
     """Return the capabilities of an object, with those of its nearest declared class that select hyperparameters."""
-    own = capabilities_of(strategy)
-    nearest = next(filter(None, map(declaration_of, type(strategy).__mro__)), own)
+    inspected = capabilities_of(strategy)
+    nearest = next(filter(None, map(declaration_of, type(strategy).__mro__)), inspected)
     # The learning rate of an object is tuned in copies, which needs a dataclass field.
     ruled = rule_of(strategy) is not None and "rule" in getattr(strategy, "__dataclass_fields__", ())
     inherited = {name: getattr(nearest, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
-    return replace(own, ruled=ruled, **inherited)
+    return replace(inspected, ruled=ruled, **inherited)
 
 
 def declares_exchange(strategy: object) -> bool:

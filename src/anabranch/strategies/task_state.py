@@ -222,8 +222,8 @@ class CheckpointState:
         assert self.best
         self.best.update()
         # The first snapshot precedes the strategy's broadcast, so only later ones have the scope of the weights.
-        kept = [name for name, tensor in self.registered.items() if tensor is self._objective.weights]
-        self._set_scope(_BEST + "weights", self._get_scope(kept[0]) if kept else "per rank")
+        names = [name for name, tensor in self.registered.items() if tensor is self._objective.weights]
+        self._set_scope(_BEST + "weights", self._get_scope(names[0]) if names else "per rank")
 
     def get_scopes(self, names: Iterable[str]) -> dict[str, Scope]:
         """Return the scope of each tensor of a checkpoint, by the `names` under which it stores them.

@@ -223,10 +223,12 @@ class Runner:
         """Return whether all ranks had the checkpoint `state`, as under `allreduce` or at the end of a plain round."""
         if not self._built_in:  # a subclass inherits the scopes, but may do more to the weights
             return False
-        own = self._task.find_rank_specific(
+        differing = self._task.find_rank_specific(
             name for name in state if not name.startswith(("steps", _EDITS, CORRECTION))
         )
-        return not own or (own == {"weights"} and "common" in state and torch.equal(state["weights"], state["common"]))
+        if differing == {"weights"} and "common" in state:
+            return torch.equal(state["weights"], state["common"])
+        return not differing
 
     def check_all_loading(self) -> None:
         """Raise an error on all ranks unless all of them are about to load a checkpoint. Collective."""
