@@ -26,12 +26,13 @@ from anabranch.comm.compression import NONE, check_compression, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.overlap import resolve_overlap
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check_push
 from anabranch.strategies.sending import PUSH_HELP, Averager, balance_option, compress_option
 from anabranch.strategies.sharded_update import ShardedUpdate, can_shard
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import DefaultFalse, option
 
@@ -78,12 +79,19 @@ class Allreduce:
                 "weighted by the worker's batch size. Remove one of them."
             )
 
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        is_plain = self.push == GRADIENTS  # sufficient factors belong to whole matrices
+        exchange = Exchange(content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain)
+        return exchange.with_codec(self.compress)
+
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
-        task.keep("weights", w)
-        optimizer = task.optimizer(self.rule, w)
+        scope = find_lockstep_scope(task.objective)
+        task.keep("weights", w, scope=scope)
+        optimizer = task.optimizer(self.rule, w, scope=scope)
         balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
         can_overlap = not self.balance and self.push == GRADIENTS
         overlap = resolve_overlap(self.overlap, task.objective, comm, self.compress, possible=can_overlap)

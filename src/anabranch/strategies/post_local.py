@@ -14,18 +14,19 @@ once more.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.allreduce import train_synchronous_epoch
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.outer import average_updates
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
@@ -51,13 +52,17 @@ class PostLocal:
         check_ranges(self)
         check_compression(self.compress)
 
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        return replace(describe_rounds(self.every, self.compress), synchronous_epochs=self.local_after)
+
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Average the gradients at every step for the first epochs, then switch to local SGD."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         common = w.clone()
         task.keep("weights", w)
-        task.keep("common", common, copy_of=w)
+        task.keep("common", common, copy_of=w, scope=find_lockstep_scope(task.objective))  # a copy of w at first
         task.evaluate_with(mean_of(w))
         optimizer = task.optimizer(self.rule, w)
         switch = (task.stopping.limit + 1) // 2 if self.local_after is None else self.local_after

@@ -18,6 +18,7 @@ from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.wrapped import find_counted
 from anabranch.strategies.balance import LoadBalancer
+from anabranch.strategies.declaration import Exchange
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
     FactorSlice,
@@ -211,6 +212,13 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
         )
 
 
+def check_runs_on_parts(exchange: Exchange, comm: Communicator) -> None:
+    """Raise `UsageError` if the model is split across ranks, but the strategy's `exchange` needs the full model."""
+    is_unused_codec = comm.size == 1 and exchange.needs_full_model == exchange.codec  # one worker sends nothing
+    if exchange.needs_full_model and not is_unused_codec:
+        check_not_model_parallel(comm, exchange.needs_full_model)
+
+
 class Averager:
     """An allreduce that averages flat gradients or updates, with optional compression, overlap and load balancing.
 
@@ -257,14 +265,14 @@ class Averager:
         if comm.size > 1 and (rank := parse_powersgd_rank(compress)):
             check_not_model_parallel(comm, compress)
             self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
-            task.keep(f"warm start of {name}", self._gradual.warm)
+            task.keep(f"warm start of {name}", self._gradual.warm, scope="replicated")
         elif overlap and compress == NONE and can_average_in_pair(comm, w):
             self._gradual = PairMean(comm, w)
         elif comm.size > 1 and (overlap or compress != NONE):
             self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)
-            task.keep(f"worth of {name}", self._step_size)
+            task.keep(f"worth of {name}", self._step_size, scope="replicated")
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
     def set_step_size(self, step_size: float) -> None:

@@ -23,7 +23,7 @@ other steps in a file.
 
 import warnings
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -32,7 +32,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import declared
+from anabranch.strategies.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
 from anabranch.strategies.outer import (
     check_outer_optimizer,
@@ -95,6 +95,11 @@ class StreamingDiLoCo:
         make_codec(self.compress)
         check_outer_optimizer(self)
         Fragments.create(self.every, self.fragments, self.delay)
+
+    def describe_exchange(self) -> Exchange:
+        """Return what the workers exchange, and how often."""
+        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
+        return replace(exchange, elementwise=False)  # a weight's turn depends on its fragment
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""
@@ -179,7 +184,7 @@ class _Fragment:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)
         self._is_in_flight, owed = False, torch.zeros(1, dtype=torch.uint8)
-        task.keep(f"common.{p}", self._common, copy_of=w)
+        task.keep(f"common.{p}", self._common, copy_of=w, scope="replicated")
         task.keep(f"unsent.{p}", self._mean.error)
         task.keep(f"owed.{p}", owed)
         self.is_pending = bool(owed)  # whether an update has been sent, but not applied yet
@@ -226,8 +231,10 @@ class _Fragment:
         error, owed = self._mean.error, _IN_FLIGHT if self._is_in_flight else self.is_pending
         if self._is_in_flight:  # Copy what the transfer changes, so that a resumed run can send the message again.
             delta, error = (delta, error.clone()) if len(error) else (delta.clone(), error)
-        state = {"delta": delta, "unsent": error, "owed": torch.tensor([owed], dtype=torch.uint8)}
-        self._task.keep_all("", {f"{name}.{self._p}": tensor for name, tensor in state.items()})
+        keep, p = self._task.keep_all, self._p
+        keep("", {f"delta.{p}": delta}, scope="per rank" if self._is_in_flight else "replicated")  # then it is the mean
+        keep("", {f"unsent.{p}": error})
+        keep("", {f"owed.{p}": torch.tensor([owed], dtype=torch.uint8)}, scope="replicated")
 
     def relay(self) -> None:
         if self._is_in_flight:
