@@ -41,6 +41,8 @@ from anabranch.strategies import (
     identity_wrapper,
     run_task,
 )
+from anabranch.strategies.declaration import exchange_of
+from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task import Measure
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.phase import Draw
@@ -188,6 +190,7 @@ def pretrain(
                 quantity="negative log-likelihood" if measure else plan.quantity,
                 keep_best=plan.keep_best,
             )
+            check_runs_on_parts(exchange_of(plan.strategy), comm)
             run_task(plan.strategy, task, comm, journal)  # (1*) to (7)
             if plan.keep_best:
                 task.restore_best(comm)
