@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.interruption import InterruptedFlag
-from anabranch.api.options import StrategyLike, as_cluster
+from anabranch.api.options import as_cluster
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
 from anabranch.api.strategy_argument import advise_on_keyword, configure_fit
@@ -31,6 +31,7 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.simulation.cluster import Cluster
+from anabranch.strategies.parser import StrategyLike
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy
@@ -183,9 +184,10 @@ def fit(
             module returns, or else cross-entropy.
         strategy: Distributed training algorithm. Either a name, such as "allreduce" (alias "ddp"), "averaging" (aliases
             "local-sgd" and "fedavg"), "diloco" or "downpour", which its options may follow, as in
-            "diloco --outer-learning-rate 0.5"; or a strategy class, which is instantiated with the optimizer arguments
-            below; or a strategy object, which keeps its `rule`. If the object was created without one, the optimizer
-            arguments that you pass change its default rule. docs/choosing.md compares the strategies.
+            "diloco --outer-learning-rate 0.5" or as the pair `("diloco", {"outer_learning_rate": 0.5})`; or a strategy
+            class, alone or in such a pair, which is instantiated with the optimizer arguments below; or a strategy
+            object, which keeps its `rule`. If the object was created without one, the optimizer arguments that you pass
+            change its default rule. docs/choosing.md compares the strategies.
         every: Number of local steps between two synchronizations, for strategies that average weights. The default
             depends on the strategy: "averaging" synchronizes once per epoch.
         compress: Compression of the gradients or updates that workers send, such as "bf16", "int8" or "topk:0.01".
@@ -378,7 +380,6 @@ def fit(
         metrics=metrics or {},
         partitioned=partitioned,
         weights=None if isinstance(sample_weight, str) else sample_weight,
-        strategy=None if isinstance(strategy, str) else strategy,
         class_weight=class_weight if isinstance(class_weight, Mapping) else None,
         collate_fn=collate_fn,
         optimizer=optimizer if callable(optimizer) else None,

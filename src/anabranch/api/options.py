@@ -1,7 +1,6 @@
 """Conversion of the arguments of `fit` to a run's configuration."""
 
 import dataclasses
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,7 @@ from anabranch.api.inputs import FitInputs, make_trial_strategy
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, customize_cluster
-from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
+from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, format_strategy, inspect_strategy
 from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.phase import PhaseOptions
@@ -22,8 +21,10 @@ from anabranch.training.config.tables import apply_tables, with_model_defaults
 def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
     explicit = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
+    custom = dict(explicit.pop("custom_options", ()))
     tables = group_options(_apply_functions(inputs, explicit))
     config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
+    config = dataclasses.replace(config, parallel=config.parallel.with_custom_options(custom))
     if inputs.optimizer is not None:
         config = config.with_options(clip_norm=explicit.get("clip_norm"))  # not a named model's default
     if inputs.strategy is not None:
@@ -101,11 +102,7 @@ def as_cluster(cluster: object, **changes: Any) -> Cluster | None:
     return customize_cluster(cluster, **changes)
 
 
-StrategyLike = str | UserStrategy
-"""A strategy name, an object with its own optimizer settings, or a class that gets them from the arguments of `fit`."""
-
-
-def describe_strategy(strategy: StrategyLike) -> dict[str, Any]:
+def describe_strategy(strategy: str | UserStrategy) -> dict[str, Any]:
     """Return the config.toml entries that describe `strategy`, which is a name, a class or an object.
 
     For a strategy object they include its optimizer settings and parameter placement.
@@ -116,38 +113,10 @@ def describe_strategy(strategy: StrategyLike) -> dict[str, Any]:
         return {"strategy": f"{PYTHON_OBJECT_PREFIX}{strategy.__name__}"}
     check_is_strategy(strategy, type(strategy).__name__)
     rule, capabilities = rule_of(strategy), capabilities_of(strategy)
-    recorded: dict[str, Any] = {"strategy": f"{PYTHON_OBJECT_PREFIX}{_format_strategy(strategy, rule)}"}
+    recorded: dict[str, Any] = {"strategy": f"{PYTHON_OBJECT_PREFIX}{format_strategy(strategy)}"}
     if capabilities.hosted and (hosting := capabilities.hosting):
         recorded |= {"server": str(hosting), "copies": hosting.copies}
     return recorded | _rule_options(rule) if rule else recorded
-
-
-def _format_strategy(strategy: object, rule: object) -> str:
-    """Format `strategy` like a constructor call, such as `DiLoCo(every=100)`, for storing in config.toml.
-
-    It lists the non-default fields, and the optimizer settings that have no configuration option of their own.
-    """
-    name = type(strategy).__name__
-    if not dataclasses.is_dataclass(strategy):
-        return name
-    fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
-    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
-    if isinstance(rule, Rule) and rule.schedule != "constant":
-        settings.append(f"rule.epochs={rule.epochs}")
-    if isinstance(rule, Rule) and rule.is_per_update:
-        settings.append(f"rule.steps={rule.steps}, rule.warm_up_steps={rule.warm_up_steps}")
-    if isinstance(rule, Rule) and rule.nesterov:
-        settings.append("rule.nesterov=True")
-    return f"{name}({', '.join(settings)})" if settings else name
-
-
-def _default_repr(field: dataclasses.Field[Any]) -> str:
-    return _stable_repr(field.default if field.default_factory is dataclasses.MISSING else field.default_factory())
-
-
-def _stable_repr(value: object) -> str:
-    """Return `repr(value)` without memory addresses, so that it is the same in every process."""
-    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
 
 def _rule_options(rule: Rule) -> dict[str, Any]:

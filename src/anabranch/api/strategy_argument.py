@@ -1,7 +1,6 @@
 """The `strategy` argument of `fit`: options after its name, and optimizer arguments beside an object."""
 
 import inspect
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from functools import cache
@@ -9,17 +8,24 @@ from pkgutil import resolve_name
 from typing import Any
 
 from anabranch.api.inputs import FitInputs
-from anabranch.api.options import StrategyLike, build_fit_config, describe_strategy
+from anabranch.api.options import build_fit_config, describe_strategy
 from anabranch.errors import UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import CATALOGUE, UserStrategy, check_is_strategy
 from anabranch.strategies.declaration import has_default_rule, rule_of
-from anabranch.training.config.arguments import Arguments, find_custom_flags, parse
+from anabranch.strategies.parser import (
+    ParsedStrategy,
+    StrategyLike,
+    list_strategy_options,
+    parse_strategy,
+    split_keywords,
+    to_option_arguments,
+)
+from anabranch.training.config.arguments import TRAINING_FLAGS, Arguments, find_custom_flags, parse, to_run_options
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.command_line import ArgumentError
-from anabranch.utils.option_names import standardize_arguments, to_standard_name, to_stored_name
-from anabranch.utils.platforms import split_arguments
+from anabranch.utils.option_names import to_standard_name, to_stored_name
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps", "epochs", "steps")
 _RULE_FIELDS = {
@@ -30,8 +36,6 @@ _RULE_FIELDS = {
     **{name: (name,) for name in ("clip_norm", "decay", "weight_decay")},
 }
 """The fields of `Rule` that each optimizer argument of `fit` sets."""
-_STRATEGY_FLAGS = {name for entry in CATALOGUE.values() for name in entry.takes} - {"hosting"}
-_STRATEGY_FLAGS |= {"server", "placing", "reassign", "copies"}
 
 
 @dataclass(frozen=True)
@@ -62,19 +66,24 @@ def configure_fit(
 ) -> tuple[Config, FitInputs]:
     """Return the `Config` for `strategy` and the other `options` of `fit`, and `inputs` with the strategy to train."""
     if isinstance(strategy, StrategyWithOptions):
-        unwrapped = replace(inputs, strategy=strategy.strategy)
-        return configure_fit(unwrapped, strategy.strategy, {**options, **strategy.options})
-    if isinstance(strategy, str) and re.search(r"\s-", strategy):
-        return _configure_from_text(inputs, strategy, options), inputs
-    if not isinstance(strategy, str | type):
-        inputs = replace(inputs, strategy=_with_optimizer_arguments(inputs, strategy, options))
-    described = describe_strategy(strategy if inputs.strategy is None else inputs.strategy)
+        parsed, values = parse_strategy(strategy.strategy), dict(strategy.options)
+    else:
+        parsed = parse_strategy(strategy, reserved=TRAINING_FLAGS)
+        values = to_run_options(parsed) | _parse_training_options(parsed)
+        for name in (name for name in values if options.get(name) is not None):
+            raise UsageError(f"{flag(name)} is set both as an argument and in '{parsed.label}'. Remove one of them.")
+    custom = {name: values.pop(name) for name in list(values) if name not in GROUP_OF}
+    options = {**options, **values, "custom_options": custom}
+    inputs = replace(inputs, strategy=parsed.user_strategy)
+    if not (inputs.strategy is None or isinstance(inputs.strategy, type)):
+        inputs = replace(inputs, strategy=_with_optimizer_arguments(inputs, inputs.strategy, options))
+    described = describe_strategy(parsed.name if inputs.strategy is None else inputs.strategy)
     return build_fit_config(inputs, {**options, **described}), inputs
 
 
 def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
     """Return advice for the keyword `name` among the `arguments` of `fit`, if it is an option of a strategy."""
-    strategy, value = arguments.get("strategy", "averaging"), arguments[name]
+    strategy, value = split_keywords(arguments.get("strategy", "averaging"))[0], arguments[name]
     if not isinstance(strategy, str):
         kind = strategy if isinstance(strategy, type) else type(strategy)
         if hasattr(kind, name) or name in getattr(kind, "__dataclass_fields__", ()):
@@ -82,45 +91,39 @@ def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
         return None
     stored, (strategy_name, *_) = to_stored_name(name), strategy.split() or [""]
     try:
-        is_option = stored in _STRATEGY_FLAGS or stored in find_custom_flags(strategy_name)
+        is_option = stored in list_strategy_options() or stored in find_custom_flags(strategy_name)
     except UsageError:  # The strategy is unknown, which the next call reports.
         return None
     if not is_option:
         return None
-    spelled = name.replace("_", "-")
-    option = f"--{'' if value else 'no-'}{spelled}" if isinstance(value, bool) else f"--{spelled} {value}"
+    option = " ".join(to_option_arguments(name, value))
     return f"Write the options of a strategy after its name, as in strategy={f'{strategy} {option}'!r}."
 
 
-def _configure_from_text(inputs: FitInputs, text: str, options: Mapping[str, Any]) -> Config:
-    """Return the `Config` for a strategy name that is followed by options, such as "diloco --every 4".
-
-    They may be the strategy's own, or any other for which `fit` has no parameter, such as --penalty.
-    """
+def _parse_training_options(strategy: ParsedStrategy) -> dict[str, Any]:
+    """Return the options that follow a strategy but are not its own. `fit` must have no parameter for them."""
+    if not strategy.others:
+        return {}
+    text, named = strategy.label, ["--strategy", strategy.name] if strategy.user_strategy is None else []
+    own = [word for item in to_run_options(strategy).items() for word in to_option_arguments(*item) if named]
     try:
-        name, *words = split_arguments(text)
-        parsed = parse(["--strategy", name, *words], "anabranch train", "", Arguments, takes_data=False)
+        parsed = parse([*named, *own, *strategy.others], "anabranch train", "", Arguments, takes_data=False)
     except ArgumentError as error:
         raise UsageError(f"Cannot parse the strategy '{text}'. {error.marked}") from None
-    except ValueError as error:
-        raise UsageError(f"Cannot parse the strategy '{text}': {error}. Check its quotes and backslashes.") from None
-    values, custom = {}, dict(parsed.parallel.custom_options or ())
-    for word in (word.partition("=")[0] for word in standardize_arguments(words) if word.startswith("--")):
+    values = dict(parsed.parallel.custom_options or ())
+    for word in (word.partition("=")[0] for word in strategy.others if word.startswith("--")):
         spelled = word[2:].replace("-", "_")
-        if (option := to_stored_name(spelled.removeprefix("no_"))) in custom or spelled in custom:
+        if (option := to_stored_name(spelled.removeprefix("no_"))) in values or spelled in values:
             continue
         if option not in GROUP_OF or option in ("strategy", "data", "test_data", "model"):
             raise UsageError(f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it.")
-        if option not in _STRATEGY_FLAGS and option in get_fit_options():
+        if option not in list_strategy_options() and option in get_fit_options():
             raise UsageError(
                 f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it, or pass "
                 f"{to_standard_name(option)} as an argument of fit."
             )
-        if options.get(option) is not None:
-            raise UsageError(f"{flag(option)} is set both as an argument and in '{text}'. Remove one of them.")
         values[option] = parsed[option]
-    config = build_fit_config(inputs, {**options, **values, "strategy": name})
-    return replace(config, parallel=config.parallel.with_custom_options(custom))
+    return values
 
 
 def _with_optimizer_arguments(inputs: FitInputs, strategy: Any, options: Mapping[str, Any]) -> Any:

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import Attachment, Settings
 from anabranch.integrations.spread.interface import Spread
-from anabranch.strategies import Strategy
+from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.notices import notice
 
 __all__ = ["SpreadCallback"]
@@ -33,7 +33,7 @@ class SpreadCallback(Callback):
     of every rank, from which `fit(ckpt_path=...)` continues.
 
     Args:
-        strategy: A strategy name or object, as for `anabranch.spread`.
+        strategy: A strategy in any form, as for `anabranch.spread`.
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
@@ -48,7 +48,7 @@ class SpreadCallback(Callback):
         >>> lightning.Trainer(devices=2, callbacks=callbacks).fit(module, loader)  # doctest: +SKIP
     """
 
-    def __init__(self, strategy: str | Strategy = "allreduce", *, strict: bool = True, **options: Any) -> None:
+    def __init__(self, strategy: StrategyLike = "allreduce", *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self._loaded: list[Tensor] | None = None  # None unless the trainer resumes

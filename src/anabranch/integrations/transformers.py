@@ -17,7 +17,8 @@ from anabranch.errors import UsageError
 from anabranch.integrations.attachment import Attachment, Settings
 from anabranch.integrations.spread.arguments import shares_gradients
 from anabranch.integrations.spread.interface import Spread
-from anabranch.strategies import Allreduce, Strategy
+from anabranch.strategies import Allreduce
+from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
 
@@ -31,7 +32,7 @@ class SpreadCallback(TrainerCallback):
     file `anabranch_state_RANK.safetensors` to every checkpoint, from which `resume_from_checkpoint` continues exactly.
 
     Args:
-        strategy: A strategy name or object, as for `anabranch.spread`.
+        strategy: A strategy in any form, as for `anabranch.spread`.
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
@@ -46,7 +47,7 @@ class SpreadCallback(TrainerCallback):
         >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
     """
 
-    def __init__(self, strategy: str | Strategy = "allreduce", *, strict: bool = True, **options: Any) -> None:
+    def __init__(self, strategy: StrategyLike = "allreduce", *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self.replica: Spread | None = None

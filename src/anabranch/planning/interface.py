@@ -8,8 +8,6 @@ from os import PathLike
 from typing import Any
 
 from anabranch.errors import AnabranchError, UsageError, flag, using_python_option_names
-from anabranch.experiments.comparison.options import parse_run_config
-from anabranch.experiments.comparison.terms import Candidate, Strategies, parse_candidates
 from anabranch.optim import Rule
 from anabranch.planning.figures import PlanRow
 from anabranch.planning.model_sources import profile_model
@@ -22,10 +20,9 @@ from anabranch.simulation.cluster import Cluster, customize_cluster
 from anabranch.simulation.cluster.units import describe_implausible_values
 from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.strategies import BMUF, Allreduce, Averaging, PostLocal, Strategy
-from anabranch.strategies.catalogue import find, make_strategy
+from anabranch.strategies.parser import ParsedStrategy, Strategies, list_strategies, parse_strategy, repeated_strategy
 from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.keywords import suggesting_keywords
-from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.status import logger
 
 DEFAULT_STRATEGIES = ("allreduce", "allreduce --compress powersgd", "diloco", "streaming-diloco")
@@ -78,8 +75,8 @@ def plan(
         cluster: The name of a built-in cluster such as "h100", the path of a cluster file, or a `Cluster`.
         tokens: Budget in tokens, such as 20e9 or "20B", or in examples for a model without a sequence length.
         steps: Budget in optimizer steps, instead of `tokens`.
-        strategies: Names with options, such as "diloco --every 100", or strategy objects, as for `compare`. Default:
-            allreduce without and with PowerSGD, DiLoCo and Streaming DiLoCo.
+        strategies: Names with options, such as "diloco --every 100", or any other form that `compare` accepts.
+            Default: allreduce without and with PowerSGD, DiLoCo and Streaming DiLoCo.
         nodes: Total number of nodes. Default: that of the cluster.
         gpus: Total number of GPUs, instead of `nodes`.
         gpu: Model of GPU that replaces the cluster's, such as "h200", "rtx4090" or "A100 40 GB". The links stay those
@@ -120,7 +117,7 @@ def plan(
     for name, count in (counts | {"tensor_parallel": tensor_parallel, "pipeline_parallel": pipeline_parallel}).items():
         if count is not None and not (count >= 1 and hasattr(count, "__index__")):
             raise UsageError(f"{flag(name)} must be an integer of at least 1, got {count!r}.")
-    candidates = parse_candidates(DEFAULT_STRATEGIES if strategies is None else strategies, 1)[1:]
+    candidates = _parse_strategies(DEFAULT_STRATEGIES if strategies is None else strategies)
     described = customize_cluster(cluster if isinstance(cluster, Cluster) else str(cluster))
     if gpu is not None:
         described = replace_gpu(described, gpu)
@@ -149,12 +146,12 @@ def plan(
     rows: dict[str, PlanRow] = {}
     simulators, buffers = {}, {}
     worker = ModeledWorker(hardware, step.layout, batch // topology.workers)
-    for candidate in candidates:
-        strategy = _create_strategy(candidate, on_gpus=device is not None)
-        with _record_failure(candidate.name, rows):
+    for label, parsed in candidates.items():
+        strategy = _create_strategy(parsed, on_gpus=device is not None)
+        with _record_failure(label, rows):
             _check_plannable(strategy)
-            simulators[candidate.name] = simulator = RoundSimulator(strategy, profile, topology, worker)
-            buffers[candidate.name] = simulator.measure_memory() / topology.size
+            simulators[label] = simulator = RoundSimulator(strategy, profile, topology, worker)
+            buffers[label] = simulator.measure_memory() / topology.size
     baseline = num_steps * topology.workers * step.seconds  # One worker alone needs no room for a strategy.
     step = make_room(profile, topology, batch, fixed, step, buffers.values())
     notes = [*profile.notes, *(_describe_replaced_gpu(hardware) if gpu else ()), *_describe_assumptions(topology)]
@@ -185,7 +182,7 @@ def plan(
         bandwidth=topology.link.bandwidth,
         latency=topology.link.latency,
         device_memory=device.memory if device else None,
-        rows=tuple(rows[candidate.name] for candidate in candidates),
+        rows=tuple(rows[label] for label in candidates),
         notes=tuple(notes),
     )
 
@@ -201,23 +198,22 @@ def _parse_budget(name: str, value: Any) -> float:
     return number
 
 
-def _create_strategy(candidate: Candidate, *, on_gpus: bool) -> Strategy:
-    options: dict[str, Any] = {}
-    if candidate.options:
-        accepted_options = {*find(candidate.strategy).takes, "server", "placing", "reassign", "copies"}
-        for argument in candidate.options:
-            name = argument[2:].partition("=")[0].replace("-", "_").removeprefix("no_")
-            if argument.startswith("--") and to_stored_name(name) not in accepted_options:
-                raise UsageError(
-                    f"In a plan, a strategy takes only its own options, but '{candidate.name}' has {argument}. "
-                    f"Remove it. `anabranch train --help {candidate.strategy}` lists its options."
-                )
-        config = parse_run_config(candidate, ["train", "--strategy", candidate.strategy, *candidate.options])
-        options = dict(config.strategy_options(candidate.strategy))
+def _parse_strategies(strategies: Strategies) -> dict[str, ParsedStrategy]:
+    labeled = {}
+    for label, entry in list_strategies(strategies):
+        parsed = parse_strategy(entry)
+        parsed.reject_others()
+        if (name := label or parsed.label) in labeled:
+            raise repeated_strategy(name, strategies)
+        labeled[name] = parsed
+    return labeled
+
+
+def _create_strategy(parsed: ParsedStrategy, *, on_gpus: bool) -> Strategy:
     try:
-        strategy = make_strategy(candidate.strategy, _RULE, options, candidate.user_strategy)
+        strategy = parsed.make(_RULE)
     except UsageError:  # Some strategies support only SGD. Any other error is raised again.
-        strategy = make_strategy(candidate.strategy, _SGD, options, candidate.user_strategy)
+        strategy = parsed.make(_SGD)
     if isinstance(strategy, Averaging | BMUF) and strategy.every is None:
         return replace(strategy, every=_LOCAL_STEPS)
     if on_gpus and isinstance(strategy, Allreduce) and not _is_set(strategy.overlap):

@@ -1,6 +1,8 @@
 """Lookup and creation of strategies: built-in ones by name, and user-defined ones by Python path, class or object."""
 
+import dataclasses
 import inspect
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pkgutil import resolve_name
@@ -18,6 +20,7 @@ from anabranch.strategies.declaration import (
     declared_flags,
     find_custom_fields,
     hosting_of,
+    rule_of,
 )
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import to_stored_options
@@ -198,7 +201,7 @@ def make_strategy(
                 f"{flag(option)} cannot be combined with a strategy object, which has its own options. Pass it to the "
                 f"constructor, as in {type(user_strategy).__name__}({field}={value!r})."
             )
-        raise _unsupported_option(option, value, name)
+        raise unsupported_option(option, value, name)
     arguments = _to_arguments(capabilities, options, name)
     if capabilities.kind is not None:
         return capabilities.make(rule, **arguments)
@@ -245,7 +248,39 @@ def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mappin
     return created
 
 
-def _unsupported_option(option: str, value: Any, name: str) -> UsageError:
+def format_strategy(strategy: object) -> str:
+    """Format `strategy` like a constructor call, such as `DiLoCo(every=100)`, for labels and config.toml.
+
+    It lists the non-default fields, and the optimizer settings that have no configuration option of their own. A
+    class has only its name.
+    """
+    if isinstance(strategy, type):
+        return strategy.__name__
+    name, rule = type(strategy).__name__, rule_of(strategy)
+    if not dataclasses.is_dataclass(strategy):
+        return name
+    fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
+    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
+    if isinstance(rule, Rule) and rule.schedule != "constant":
+        settings.append(f"rule.epochs={rule.epochs}")
+    if isinstance(rule, Rule) and rule.is_per_update:
+        settings.append(f"rule.steps={rule.steps}, rule.warm_up_steps={rule.warm_up_steps}")
+    if isinstance(rule, Rule) and rule.nesterov:
+        settings.append("rule.nesterov=True")
+    return f"{name}({', '.join(settings)})" if settings else name
+
+
+def _default_repr(field: dataclasses.Field[Any]) -> str:
+    return _stable_repr(field.default if field.default_factory is dataclasses.MISSING else field.default_factory())
+
+
+def _stable_repr(value: object) -> str:
+    """Return `repr(value)` without memory addresses, so that it is the same in every process."""
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+
+
+def unsupported_option(option: str, value: Any, name: str) -> UsageError:
+    """Return the error for an `option` that the strategy `name` does not have."""
     supporting = ", ".join(supported for supported, entry in sorted(CATALOGUE.items()) if option in entry.takes)
     if isinstance(value, Hosting):
         setting = f"{flag('server')} {value}"

@@ -140,8 +140,8 @@ class Topics:
         sections = [Section(title, self._select(names), is_brief=is_brief) for title, names, is_brief in layout]
         models = [name for value in find_values(arguments, "--model")[-1:] if (name := _find_model(value))]
         strategies = [*find_values(arguments, "--strategy")[-1:], *find_values(arguments, "--finetune-strategy")[-1:]]
-        for value in find_values(arguments, "--strategies")[-1:]:
-            strategies += [name for entry in value.split(",") for name in entry.split()[:1]]
+        strategies += [entry for value in find_values(arguments, "--strategies")[-1:] for entry in value.split(",")]
+        strategies = [name for entry in strategies for name in entry.split()[:1]]
         named = [name for name in dict.fromkeys(strategies) if not name.startswith("-")]
         return [*sections, *map(self._describe_model, models), *map(self._describe_strategy, named)]
 

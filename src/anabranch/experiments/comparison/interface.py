@@ -36,12 +36,13 @@ from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, Compar
 from anabranch.experiments.comparison.result import Comparison, make_comparison
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison
 from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup, read_terms
-from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS, Strategies
+from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS
 from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.experiments.output import write_html_report
 from anabranch.objectives import Loss
 from anabranch.simulation.cluster.units import format_link_option
 from anabranch.strategies.declaration import rule_of
+from anabranch.strategies.parser import Strategies, list_strategies, split_keywords
 from anabranch.training.build import call_without_weights
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
@@ -194,8 +195,9 @@ def compare(
     Args:
         data: Training data of any kind that `fit` accepts.
         strategies: A list of strategy names, classes and objects, or a dict that maps labels to them. A name may be
-            followed by its own command-line options, as in `"averaging --every 16"`. An object gets the comparison's
-            optimizer settings, unless it was created with a `rule`. Its learning rate is tuned in either case.
+            followed by its own command-line options, as in `"averaging --every 16"`. A name or a class may be paired
+            with keywords, as in `("averaging", {"every": 16})`. An object gets the comparison's optimizer
+            settings, unless it was created with a `rule`. Its learning rate is tuned in either case.
         model: A function without arguments that builds the module, a module, or a model name. The function is called
             with the global RNGs set to each seed. Only copies of the module are trained. Default: "mlp".
         test: Test data, as in `fit`.
@@ -233,8 +235,7 @@ def compare(
             f"The first argument of compare is the data, but got {type(data).__name__}. Pass the model by keyword: "
             "compare(data, strategies, model=...)."
         )
-    listed = list(strategies.values()) if isinstance(strategies, Mapping) else strategies
-    entries: list[Any] = list(listed) if isinstance(listed, list | tuple) else [listed]
+    entries = [split_keywords(entry)[0] for _, entry in list_strategies(strategies)]
     to_python = partial(_in_python, strategies=",".join(entry for entry in entries if isinstance(entry, str)))
     arguments = _take_objects(options := to_stored_options(options) | {"test": test, "loss": loss})
     settings = _convert_options({"workers": workers, "out": out, **options})

@@ -201,7 +201,10 @@ def parse_run_config(candidate: Candidate, command_line: Sequence[str]) -> Confi
     check_candidate_options(candidate.options, candidate.name)
     command, *arguments = command_line
     kind = SimulateArguments if command == "simulate" else Arguments
+    strategy_class = (
+        candidate.user_strategy if candidate.options and isinstance(candidate.user_strategy, type) else None
+    )
     try:
-        return as_config(parse(arguments, "anabranch train", "", kind, takes_data=False))
+        return as_config(parse(arguments, "anabranch train", "", kind, takes_data=False, strategy_class=strategy_class))
     except ArgumentError as error:
         raise UsageError(f"Cannot parse the strategy '{candidate.name}'. {error.marked}") from None

@@ -2,19 +2,26 @@
 
 import dataclasses
 import re
-import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 from zlib import crc32
 
-from anabranch.api.options import describe_strategy
 from anabranch.data import CURRENT_RULES, Rules
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
 from anabranch.strategies.declaration import Capabilities, declaration_of, has_default_rule, rule_of
+from anabranch.strategies.parser import (
+    Strategies,
+    StrategyLike,
+    list_strategies,
+    parse_strategy,
+    repeated_strategy,
+    to_option_arguments,
+)
+from anabranch.training.config.arguments import TRAINING_FLAGS, to_run_options
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import expand_custom_options
@@ -22,8 +29,8 @@ from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
 from anabranch.training.measure import Measure, select_measure
 from anabranch.utils.fields import DefaultInt, DefaultStr
 from anabranch.utils.formatting import format_count
-from anabranch.utils.option_names import to_stored_name, to_stored_value
-from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, split_arguments
+from anabranch.utils.option_names import to_stored_name
+from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
 
 Equal = Literal["examples", "time"]
 ComparisonBackend = Literal["simulated", "mpi"]
@@ -223,59 +230,25 @@ class ComparisonRun(Cell):
     settings: Mapping[str, float] = field(kw_only=True, compare=False)
 
 
-Strategies = str | UserStrategy | Sequence[str | UserStrategy] | Mapping[str, str | UserStrategy]
-"""Strategies to compare: comma-separated names, or a list of names, classes and objects, or a dict that labels them."""
-
-
 def parse_candidates(strategies: Strategies, workers: int) -> tuple[Candidate, ...]:
     """Convert `strategies` to candidates, and prepend the single-process baseline. Names may have options."""
-    entries: list[tuple[str | None, Any]] = []
-    if isinstance(strategies, Mapping):
-        entries = [(" ".join(str(label).split()), entry) for label, entry in strategies.items()]
-    else:
-        for item in (
-            strategies if isinstance(strategies, Sequence) and not isinstance(strategies, str) else [strategies]
-        ):
-            if isinstance(item, str) and not all(map(str.strip, item.split(","))):
-                raise UsageError(
-                    f"The strategy list '{item}' has an empty entry. Separate names with commas, as in "
-                    "allreduce,averaging."
-                )
-            entries += [(None, entry) for entry in (item.split(",") if isinstance(item, str) else [item])]
-    if not entries:
-        raise UsageError("The strategy list is empty. Pass at least one strategy, such as allreduce.")
     candidates = [Candidate(BASELINE_NAME, "averaging", 1)]
-    candidates += [_make_candidate(entry, label, workers) for label, entry in entries]
+    candidates += [_make_candidate(entry, label, workers) for label, entry in list_strategies(strategies)]
     slugs = [candidate.slug.casefold() for candidate in candidates]  # Some file systems ignore case.
     for index, candidate in enumerate(candidates):
         if slugs[index] in slugs[:index]:
-            remedy = "give it different options" if isinstance(strategies, str) else "label them differently in a dict"
-            raise UsageError(f"{candidate.name} appears twice in --strategies. Remove one, or {remedy}.")
+            raise repeated_strategy(candidate.name, strategies)
     return tuple(candidates)
 
 
-def _make_candidate(entry: str | UserStrategy, label: str | None, workers: int) -> Candidate:
+def _make_candidate(entry: StrategyLike, label: str | None, workers: int) -> Candidate:
+    parsed = parse_strategy(entry, reserved=TRAINING_FLAGS)
+    words = parsed.words  # A stored comparison is recognized by the words of a text as they were written.
     if not isinstance(entry, str):
-        if not callable(getattr(entry, "run", None)):
-            raise UsageError(
-                f"strategies contains {reprlib.repr(entry)}, which is not a strategy. Pass names, or classes or "
-                "objects with a run(task, comm) method."
-            )
-        stored = describe_strategy(entry)["strategy"]
-        return Candidate(label or stored.removeprefix(PYTHON_OBJECT_PREFIX), stored, workers, user_strategy=entry)
-    arguments = _split_arguments(entry)
-    if not arguments:
-        raise UsageError(f"The strategy labeled '{label}' is empty. Pass a name such as allreduce.")
-    find(arguments[0])
-    name = to_stored_value("strategy", arguments[0])
-    return Candidate(label or " ".join(arguments), name, workers, tuple(arguments[1:]))
-
-
-def _split_arguments(part: str) -> list[str]:
-    try:
-        return split_arguments(part)
-    except ValueError as error:
-        raise UsageError(f"Cannot parse the strategy '{part}': {error}. Check its quotes and backslashes.") from error
+        options = to_run_options(parsed).items()
+        words = (*(word for item in options for word in to_option_arguments(*item)), *parsed.others)
+    stored = parsed.name if parsed.user_strategy is None else PYTHON_OBJECT_PREFIX + parsed.name
+    return Candidate(label or parsed.label, stored, workers, words, parsed.user_strategy)
 
 
 VALIDATION_SEED = 0  # All tuning runs use the same validation split and the same initial weights.
@@ -395,11 +368,3 @@ def check_candidate_options(options: Sequence[str], name: str) -> None:
                 f"{flag} must be the same for all strategies. Remove it from '{name}', and pass it to anabranch "
                 "compare."
             )
-
-
-def to_option_arguments(name: str, value: Any) -> list[str]:
-    """Return the command-line arguments that set the option `name` to `value`."""
-    flag = name.replace("_", "-")
-    if isinstance(value, bool):
-        return [f"--{flag}" if value else f"--no-{flag}"]
-    return [f"--{flag}", str(value)]

@@ -11,8 +11,8 @@ from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
 from anabranch.strategies import Allreduce, DeMo, PostLocal, SignSGD, Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, check_declared_ranges, rule_of
-from anabranch.utils.option_names import to_standard_name
+from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
+from anabranch.strategies.parser import StrategyLike, parse_strategy
 
 
 def check_examples(examples: int | None, strategy: Strategy) -> None:
@@ -70,27 +70,10 @@ def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list
     return groups
 
 
-def resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
-    check_declared_ranges(strategy)
-    if isinstance(strategy, str):
-        accepted = catalogue.find(strategy).takes
-        if unknown := sorted(options.keys() - accepted.keys()):
-            raise UsageError(
-                f"Strategy {strategy} has no option {unknown[0]}. Its options are: "
-                f"{', '.join(map(to_standard_name, accepted))}."
-            )
-        strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
-    elif isinstance(strategy, type):
-        raise UsageError(
-            f"spread() does not accept the strategy class {strategy.__name__}. Pass a strategy name, or an object such "
-            "as DiLoCo(every=100)."
-        )
-    elif options:
-        raise UsageError(
-            f"spread() does not accept strategy options ({', '.join(map(to_standard_name, options))}) together with a "
-            "strategy object. Pass them to the object's constructor, as in DiLoCo(every=100)."
-        )
-    elif rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
+def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
+    parsed = parse_strategy(argument, options)
+    strategy = parsed.make(DEFAULT_RULE)
+    if strategy is parsed.user_strategy and rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError(
             "spread() does not accept a strategy object with its own optimizer settings, because it uses your "
             "optimizer. Create the strategy without a Rule, as in DiLoCo(every=100)."

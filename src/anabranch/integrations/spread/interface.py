@@ -33,6 +33,7 @@ from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import broadcast_module, share_state
 from anabranch.optim.stored import pad_json
 from anabranch.strategies import Allreduce, Strategy, catalogue
+from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
@@ -52,7 +53,7 @@ _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickle
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
-    strategy: str | Strategy = "allreduce",
+    strategy: StrategyLike = "allreduce",
     *,
     steps_per_epoch: int | None = None,
     examples: int | None = None,
@@ -82,7 +83,8 @@ def spread(
         optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
             disjoint parameters, each of which runs the strategy on its own parameters.
         strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
-            (local SGD), "diloco" or "gossip". Or a strategy object without a `rule`, such as `DiLoCo(every=100)`.
+            (local SGD), "diloco" or "gossip". Options may follow it, as in "diloco --every 100". Or a strategy class,
+            or an object without a `rule`, such as `DiLoCo(every=100)`.
         steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
             average once per epoch because `every` is not set.
         examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it.
@@ -95,7 +97,7 @@ def spread(
             Default: the default process group, if it is initialized.
         broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
         world: Deprecated name of `backend`.
-        options: Options of a strategy that is passed by name, such as `every=100` (steps between two synchronizations)
+        options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
             or `compress="int8"` (message compression). The class of each strategy documents its options.
 
     Returns:

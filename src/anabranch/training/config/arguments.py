@@ -16,8 +16,9 @@ import tyro
 from anabranch.data import Rules
 from anabranch.data.sources import SOURCES
 from anabranch.errors import UsageError, flag, unknown_name
-from anabranch.strategies.catalogue import find
+from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
 from anabranch.strategies.declaration import FIELD_PREFIX, NONE_TEXT, CustomField
+from anabranch.strategies.parser import SERVER_OPTIONS, ParsedStrategy, parse_strategy, to_option_arguments
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import StrategyOptions
 from anabranch.training.config.resolution import with_default_scale
@@ -137,6 +138,8 @@ _RESERVED_FLAGS = (
     - _STRATEGY_FIRST_FLAGS
 )
 """The names that a field of a user's strategy cannot have as its flag. They are the same in every command."""
+TRAINING_FLAGS = _RESERVED_FLAGS - {*get_type_hints(StrategyOptions)}
+"""The options that keep their meaning after the name of a user's strategy, where `fit` and `compare` allow them."""
 
 
 def parse(
@@ -147,17 +150,19 @@ def parse(
     base: Config | None = None,
     *,
     takes_data: bool = True,
+    strategy_class: type | None = None,
 ) -> A:
     """Parse command-line `arguments` into the options dataclass `kind`, as `parse_options` does.
 
-    `base` replaces the standard defaults. The fields of a strategy `module:Class` are options too. If `takes_data` is
-    true, a positional argument is the value of --data.
+    `base` replaces the standard defaults. The fields of a strategy `module:Class`, or of `strategy_class`, are options
+    too. If `takes_data` is true, a positional argument is the value of --data.
     """
-    arguments = standardize_arguments(arguments)
+    arguments = _expand_strategy(standardize_arguments(arguments))
     defaults = _load_defaults(arguments, base or Config())
     strategies = _find_custom_strategies(arguments, defaults)
     taken = {f.name for f in dataclasses.fields(kind)} - _STRATEGY_FIRST_FLAGS  # such as --budget of compare
-    flags = {name: field for each in strategies for name, field in find_custom_flags(each).items() if name not in taken}
+    owners = [*strategies, *([strategy_class] if strategy_class else [])]
+    flags = {name: field for each in owners for name, field in find_custom_flags(each).items() if name not in taken}
     extended = _add_custom_flags(kind, flags) if flags else kind
     default = extended(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
     if "--help" not in arguments:
@@ -170,11 +175,48 @@ def parse(
     values = {name: getattr(parsed.strategy_options, name) for name in flags if passed & {name, f"no_{name}"}}
     parallel = parsed.parallel.with_custom_options({k: NONE_TEXT if v is None else v for k, v in values.items()})
     options = kind(**{f.name: getattr(parsed, f.name) for f in dataclasses.fields(kind)} | {"parallel": parallel})
-    _check_custom_options(options, strategies, passed)
+    if strategy_class is None:  # The options of a class have been parsed before.
+        _check_custom_options(options, strategies, passed)
     return options
 
 
-def find_custom_flags(strategy: str) -> dict[str, CustomField]:
+def _expand_strategy(arguments: Sequence[str]) -> list[str]:
+    """Return `arguments` with the options in a value such as --strategy "diloco --every 4" as separate flags."""
+    texts = find_values(arguments, "--strategy")
+    texts = [text for text in texts if " " in text and not text.startswith(PYTHON_OBJECT_PREFIX)]
+    expanded: list[str] = []
+    for previous, word in pairwise(["", *arguments]):
+        prefix = "" if previous == "--strategy" else "--strategy="
+        if not word.startswith(prefix) or (text := word.removeprefix(prefix)) not in texts:
+            expanded.append(word)
+            continue
+        parsed = parse_strategy(text)
+        parsed.reject_others()
+        expanded.append(prefix + parsed.name)
+        passed = {x[2:].partition("=")[0].replace("-", "_") for x in arguments if x.startswith("--")}
+        for name, value in to_run_options(parsed).items():
+            if passed & {to_standard_name(name), f"no_{name}"}:
+                raise UsageError(f"{flag(name)} is set both as an argument and in '{text}'. Remove one of them.")
+            expanded += to_option_arguments(to_standard_name(name), value)
+    return expanded
+
+
+def to_run_options(parsed: ParsedStrategy) -> dict[str, Any]:
+    """Return the strategy's own options by their names in a run, where a user's field may need a prefix."""
+    capabilities = parsed.capabilities
+    fields = _name_fields(parsed.name if parsed.user_strategy is None else parsed.user_strategy)
+    names = {field.option.name: name for name, field in fields.items()}
+    options = {}
+    for key, value in parsed.options.items():
+        is_server_option = capabilities.hosted and key in SERVER_OPTIONS
+        name = key if is_server_option else names.get(capabilities.takes[key], key)
+        if name in options:
+            raise UsageError(f"'{parsed.label}' sets {flag(name)} twice. Remove one of them.")
+        options[name] = NONE_TEXT if value is None and name not in GROUP_OF else value
+    return options
+
+
+def find_custom_flags(strategy: str | UserStrategy) -> dict[str, CustomField]:
     """Return the fields of `strategy` that get a flag of their own, by the name of that flag.
 
     A field shares the flag of a built-in strategy, such as --every, if that flag accepts all of its values. If its name
@@ -183,9 +225,9 @@ def find_custom_flags(strategy: str) -> dict[str, CustomField]:
     return {name: field for name, field in _name_fields(strategy).items() if name not in GROUP_OF}
 
 
-def _name_fields(strategy: str) -> dict[str, CustomField]:
+def _name_fields(strategy: str | UserStrategy) -> dict[str, CustomField]:
     named = {}
-    for field in find(strategy).custom_fields:
+    for field in (find(strategy) if isinstance(strategy, str) else inspect_strategy(strategy)).custom_fields:
         is_taken = {field.flag, field.flag.removeprefix("no_")} & {*_RESERVED_FLAGS, "hosting"}
         named[FIELD_PREFIX + field.flag if is_taken and not _fits_built_in_flag(field) else field.flag] = field
     return named

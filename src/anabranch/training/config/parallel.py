@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_type_hi
 
 import tyro
 
-from anabranch.comm.compression import NONE
 from anabranch.comm.launchers import World
 from anabranch.comm.native import AllreduceMode
 from anabranch.errors import UsageError, flag
@@ -20,7 +19,7 @@ from anabranch.strategies.catalogue import CATALOGUE
 from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
-from anabranch.strategies.parameter_server.vectors import GRADIENTS
+from anabranch.strategies.parser import choose_hosting, needs_server_ranks
 from anabranch.utils.fields import DefaultFalse, Option, option, options_of
 from anabranch.utils.option_names import (
     STANDARD_NAMES,
@@ -300,13 +299,7 @@ class RankLayout:
         span = parts or options.model_parallel_size
         default_per_replica = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
         per_replica = strategy_options.get("workers_per_replica", default_per_replica)
-        encoded = strategy_options.get("compress", NONE) != NONE or strategy_options.get("push", GRADIENTS) != GRADIENTS
-        needs_server = (
-            any(entry.served for entry in entries)
-            or encoded
-            or max(per_replica, copies, span) > 1
-            or "quorum" in strategy_options
-        )
+        needs_server = needs_server_ranks(entries, strategy_options | {"copies": copies}) or span > 1
         needs_server = needs_server or 1 < (options.processes or 1) < options.workers
         hosting = None
         if any(entry.hosted for entry in entries):
@@ -315,9 +308,9 @@ class RankLayout:
                     f"{flag('copies')} {copies} requires one rank per parameter server, but model parallelism gives "
                     f"each server {span} ranks. Remove {flag('copies')}, or disable model parallelism."
                 )
-            chosen = f"ranks:{max(copies, 1)}" if needs_server else "window"
-            server = chosen if options.server == "auto" else options.server
-            hosting = Hosting.parse(server, options.shards, reassign=options.reassign, copies=copies)
+            hosting = choose_hosting(
+                options.server, options.shards, reassign=options.reassign, copies=copies, needs_server=needs_server
+            )
         return cls(
             options.workers, hosting, options.data_servers, span, parts, per_replica, needs_server, options.processes
         )
