@@ -218,7 +218,8 @@ def test_whole_runs_accept_the_forms(tmp_path):
     text, pair = "downpour --shards hashed", ("downpour", {"shards": "hashed"})
     first, second = (anabranch.fit("mlp:64-8-10", "digits", strategy=each, **small) for each in (text, pair))
     assert first.test_error == second.test_error
-    rows = anabranch.plan("1B", "h100", gpus=16, steps=100, workers=2, strategies={"a": text, "b": pair}, curves=False)
+    strategies = {"a": "diloco --every 4", "b": ("diloco", {"every": 4}), "c": text}
+    rows = anabranch.plan("1B", "h100", gpus=16, steps=100, workers=2, strategies=strategies, curves=False)
     assert rows["a"].total_seconds == rows["b"].total_seconds > 0
     command = ["train", "--strategy", text, "--model", "mlp:64-8-10", "--epochs", "1", "--workers", "3"]
     assert main([*command, "--out", str(tmp_path / "run")]) == 0

@@ -161,7 +161,7 @@ def parse(
     defaults = _load_defaults(arguments, base or Config())
     strategies = _find_custom_strategies(arguments, defaults)
     taken = {f.name for f in dataclasses.fields(kind)} - _STRATEGY_FIRST_FLAGS  # such as --budget of compare
-    owners = [*strategies, *([strategy_class] if strategy_class else [])]
+    owners: list[str | UserStrategy] = [*strategies, *([strategy_class] if strategy_class else [])]
     flags = {name: field for each in owners for name, field in find_custom_flags(each).items() if name not in taken}
     extended = _add_custom_flags(kind, flags) if flags else kind
     default = extended(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
