@@ -21,8 +21,9 @@ from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
 from anabranch.optim.stored import is_plain_value
-from anabranch.strategies import Strategy, catalogue
 from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies import catalogue
+from anabranch.strategies.parser import StrategyLike, split_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
@@ -36,12 +37,13 @@ _HEADER, _STRATEGY, _OPTIMIZER = "header", "strategy/", "optimizer/"
 class Settings:
     """The arguments of a callback."""
 
-    strategy: str | Strategy
+    strategy: StrategyLike
     strict: bool
     options: Mapping[str, Any]
 
     def __post_init__(self) -> None:
-        if not isinstance(self.strategy, str) and not hasattr(self.strategy, "run"):
+        strategy = split_keywords(self.strategy)[0]
+        if not isinstance(strategy, str) and not hasattr(strategy, "run"):
             raise UsageError(
                 f"The strategy must be a name or a strategy object, got {type(self.strategy).__name__}. Write, for "
                 "example, SpreadCallback('diloco', every=100)."

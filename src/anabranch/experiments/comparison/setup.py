@@ -27,7 +27,6 @@ from anabranch.experiments.comparison.terms import (
     Candidate,
     ComparisonRun,
     ComparisonSettings,
-    Strategies,
     make_final_run,
     make_tuning_run,
     parse_candidates,
@@ -36,6 +35,7 @@ from anabranch.experiments.comparison.terms import (
 from anabranch.simulation.cluster import Cluster
 from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.one_process import OneProcess
+from anabranch.strategies.parser import Strategies
 from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch

@@ -8,9 +8,10 @@ from anabranch.api.strategy_argument import StrategyWithOptions, get_fit_options
 from anabranch.experiments.comparison.objects import without_optimizer
 from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
-from anabranch.experiments.comparison.terms import Candidate, make_final_run, to_option_arguments
+from anabranch.experiments.comparison.terms import Candidate, make_final_run
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies.declaration import rule_of
+from anabranch.strategies.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.phase import PhaseOptions
