@@ -15,9 +15,8 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
 
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import Attachment, Settings
-from anabranch.integrations.spread.arguments import shares_gradients
 from anabranch.integrations.spread.interface import Spread
-from anabranch.strategies import Allreduce
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
@@ -83,9 +82,10 @@ class SpreadCallback(TrainerCallback):
         attachment.wrap(trainer, "_save_checkpoint", saving.writing)
         attachment.wrap(trainer, "_load_best_model", partial(_finishing_first, attachment))
         attachment.finish_in(trainer.callback_handler, "on_train_end")
-        if isinstance(replica.strategy, Allreduce):
+        capabilities = capabilities_of(replica.strategy)
+        if capabilities.averages_gradients:
             attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
-        if args.average_tokens_across_devices and replica.size > 1 and not shares_gradients(replica.strategy):
+        if args.average_tokens_across_devices and replica.size > 1 and not capabilities.shares_gradients:
             for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
                 attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
             if replica.rank == 0:

@@ -12,14 +12,15 @@ from anabranch.optim import Rule
 from anabranch.planning.figures import PlanRow
 from anabranch.planning.model_sources import profile_model
 from anabranch.planning.result import Plan
-from anabranch.planning.rounds import RoundSimulator, get_capabilities
+from anabranch.planning.rounds import RoundSimulator
 from anabranch.planning.rows import make_plan_row
 from anabranch.planning.topology import Topology, replace_gpu, resize_cluster
 from anabranch.planning.workers import divide_cluster, make_room
 from anabranch.simulation.cluster import Cluster, customize_cluster
 from anabranch.simulation.cluster.units import describe_implausible_values
 from anabranch.simulation.parallelism.worker import ModeledWorker
-from anabranch.strategies import BMUF, Allreduce, Averaging, PostLocal, Strategy
+from anabranch.strategies import PostLocal, Strategy
+from anabranch.strategies.declaration import declared_flags, get_capabilities, rule_of
 from anabranch.strategies.parser import ParsedStrategy, Strategies, list_strategies, parse_strategy, repeated_strategy
 from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.keywords import suggesting_keywords
@@ -214,12 +215,20 @@ def _create_strategy(parsed: ParsedStrategy, *, on_gpus: bool) -> Strategy:
         strategy = parsed.make(_RULE)
     except UsageError:  # Some strategies support only SGD. Any other error is raised again.
         strategy = parsed.make(_SGD)
-    if isinstance(strategy, Averaging | BMUF) and strategy.every is None:
+    adapted: Strategy = _adapt_defaults(strategy, on_gpus=on_gpus)
+    return adapted
+
+
+def _adapt_defaults(strategy: Any, *, on_gpus: bool) -> Any:
+    """Return `strategy` with the options that suit a long run without epochs."""
+    capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
+    exchange = capabilities.exchange
+    if exchange.content == "weights" and exchange.round_length == "epoch" and flags.get("every") == "every":
         return replace(strategy, every=_LOCAL_STEPS)
-    if on_gpus and isinstance(strategy, Allreduce) and not _is_set(strategy.overlap):
-        is_plain = not strategy.compress.startswith("powersgd") and not strategy.balance
-        return replace(strategy, overlap=is_plain and strategy.push == Allreduce.push)
-    return replace(strategy, local_after=0) if isinstance(strategy, PostLocal) else strategy
+    if on_gpus and capabilities.averages_gradients and "overlap" in flags and not _is_set(strategy.overlap):
+        can_overlap = not (exchange.needs_full_model or capabilities.balances or capabilities.sends_activations)
+        return replace(strategy, overlap=can_overlap)
+    return replace(strategy, local_after=0) if exchange.synchronous_epochs != 0 and "local_after" in flags else strategy
 
 
 def _is_set(switch: object) -> bool:
@@ -232,9 +241,9 @@ def _check_plannable(strategy: Strategy) -> None:
         raise UsageError("The length of its line search depends on the loss, which a plan does not compute.")
     if capabilities.parts is not None:
         raise UsageError("It trains groups of layers separately, which needs the model itself. Use simulate.")
-    if getattr(strategy, "push", Allreduce.push) != Allreduce.push:
+    if capabilities.sends_activations:
         raise UsageError("It sends activations, which needs the model itself. Use simulate, or --push gradients.")
-    if getattr(strategy, "balance", False):
+    if capabilities.balances:
         raise UsageError("It divides the examples by worker speed, which needs the data. Use simulate.")
     if capabilities.kind is not None and not capabilities.prefetchable:
         raise UsageError("Its batches are a fraction of the data, which a plan does not have. Use simulate.")
@@ -290,13 +299,14 @@ def _describe_assumptions(topology: Topology) -> Iterator[str]:
 
 
 def _describe_strategy(label: str, strategy: Strategy, steps: int) -> Iterator[str]:
-    if isinstance(strategy, PostLocal):
+    capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
+    if capabilities.exchange.content and "local_after" in flags:
         yield f"{label} is planned in its second phase, local SGD. Its first phase costs as much as allreduce."
-    if get_capabilities(strategy).served:
+    if capabilities.served:
         yield f"{label} needs the hardware of one more worker for each parameter server, which is not counted."
-    if getattr(strategy, "rule", None) is _SGD:
+    if rule_of(strategy) is _SGD:
         yield f"{label} does not support AdamW with these options, but is priced like the others."
-    every = getattr(strategy, "every", None)
+    every = None if "push_every" in flags else capabilities.exchange.round_length  # the notes are about --every
     if isinstance(every, int) and 1 < every <= steps and "every" not in label:
         yield f"{label} synchronizes every {every:,} steps (--every)."
     if isinstance(every, int) and every > steps:

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
-from anabranch.strategies.declaration import Capabilities, declaration_of, has_default_rule, rule_of
+from anabranch.strategies.declaration import Capabilities, get_tuning_capabilities, has_default_rule, rule_of
 from anabranch.strategies.parser import (
     Strategies,
     StrategyLike,
@@ -77,14 +77,7 @@ class Candidate:
         """The properties of the strategy. An object gets those of its class that select default hyperparameters."""
         if (strategy := self.user_strategy) is None:
             return find(self.strategy)
-        inspected = inspect_strategy(strategy)
-        if isinstance(strategy, type):
-            return inspected
-        kind = next(filter(None, map(declaration_of, type(strategy).__mro__)), inspected)
-        # The learning rate of an object is tuned in copies, which needs a dataclass field.
-        ruled = rule_of(strategy) is not None and "rule" in getattr(strategy, "__dataclass_fields__", ())
-        inherited = {name: getattr(kind, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
-        return dataclasses.replace(inspected, ruled=ruled, **inherited)
+        return inspect_strategy(strategy) if isinstance(strategy, type) else get_tuning_capabilities(strategy)
 
     @property
     def own_rule(self) -> Rule | None:

@@ -10,8 +10,8 @@ from anabranch.errors import UsageError
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
-from anabranch.strategies import Allreduce, DeMo, PostLocal, SignSGD, Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
+from anabranch.strategies import Strategy, catalogue
+from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, declared_flags, rule_of
 from anabranch.strategies.parser import StrategyLike, parse_strategy
 
 
@@ -27,15 +27,10 @@ def check_examples(examples: int | None, strategy: Strategy) -> None:
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
 
 
-def shares_gradients(strategy: Strategy) -> bool:
-    """Return whether all ranks apply the same update in every step, so that their optimizers stay identical."""
-    return isinstance(strategy, Allreduce | DeMo | SignSGD)
-
-
 def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> None:
     name = catalogue.name_of(strategy)
     for optimizer in optimizers:
-        if name and switches_weights(optimizer) and not shares_gradients(strategy):
+        if name and switches_weights(optimizer) and not capabilities_of(strategy).shares_gradients:
             raise UsageError(
                 f"{type(optimizer).__name__} keeps a second set of weights in its state, which {name} would not "
                 "synchronize. Use another optimizer, or the strategy 'allreduce'."
@@ -87,12 +82,13 @@ def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_p
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
         raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
-    if isinstance(strategy, PostLocal) and None in (steps_per_epoch, strategy.local_after):
+    switches = capabilities.exchange.content and "local_after" in declared_flags(type(strategy))
+    if switches and None in (steps_per_epoch, capabilities.exchange.synchronous_epochs):
         raise UsageError(
             "The post-local strategy needs to know when to switch to local steps. Pass both local_after (in epochs) "
             "and steps_per_epoch."
         )
-    if steps_per_epoch is None and getattr(strategy, "every", 1) is None:
+    if steps_per_epoch is None and capabilities.exchange.round_length == "epoch":
         raise UsageError(
             "This strategy averages once per epoch, but spread() does not know the length of an epoch. Pass "
             "steps_per_epoch, or pass every=N to average every N steps."

@@ -32,7 +32,8 @@ from anabranch.models import extra_state
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import broadcast_module, share_state
 from anabranch.optim.stored import pad_json
-from anabranch.strategies import Allreduce, Strategy, catalogue
+from anabranch.strategies import Strategy, catalogue
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
@@ -191,7 +192,7 @@ class Spread:
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
         buffers = BufferBroadcast(
-            module, enabled=broadcast_buffers and isinstance(strategy, Allreduce) and comm.size > 1
+            module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
         self._setup = setup = Setup(
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples
