@@ -189,7 +189,7 @@ class Parsed(BaseException):
 
 
 def parsed(name: str, *words: str) -> Any:
-    """Return the options that a command reads from these words, or None if it refuses them. The command does not run."""
+    """Return the options that a command reads from these words, or None if it refuses them. It does not run."""
     import tyro
 
     def stop(*args: Any, parse: Any = tyro.cli, **kwargs: Any) -> None:

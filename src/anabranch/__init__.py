@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch._aliases import install_aliases
 from anabranch._exports import export_lazily
+from anabranch.utils.packages import explain_missing_packages
 
 if TYPE_CHECKING:
     from anabranch.api.density import Density as Density
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
 __version__ = "0.2.0"
 
 install_aliases()
+explain_missing_packages()
 export_lazily(
     __name__,
     {

@@ -86,6 +86,10 @@ class UsageError(AnabranchError):
     exit_code = 2
 
 
+class MissingPackage(UsageError, ModuleNotFoundError):
+    """A feature that needs a package which is not installed."""
+
+
 class DataError(AnabranchError):
     """A dataset whose content is corrupt or cannot be interpreted."""
 
@@ -202,6 +206,8 @@ def using_python_option_names() -> Iterator[None]:
     except Interrupted as error:
         message = f"{str(error).rstrip('.')}. To continue, repeat the call to fit with resume=True."
         raise Interrupted(error.exit_code - 128, message) from error
+    except MissingPackage:  # It names no option, and must keep its attribute `name`.
+        raise
     except (UsageError, DataError) as error:
         # Chaining would print the error twice, the first time with command-line flags.
         raise type(error)(error.in_python()).with_traceback(error.__traceback__) from error.__cause__

@@ -74,7 +74,7 @@ def pip(argv: Sequence[str]) -> None:
             (ROOT / rest.pop(0)).stat()
         elif argument == "--index-url":
             rest.pop(0)
-        elif argument not in ("-e", "--editable", "--upgrade", "-U"):
+        elif argument not in ("-e", "--editable", "--no-deps", "--upgrade", "-U"):
             _check_requirement(argument, project)
 
 

@@ -10,6 +10,7 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.comm.mapped import allocate_shared
 from anabranch.comm.tensors import all_gather_object
+from anabranch.utils.packages import is_installed
 from anabranch.utils.platforms import get_affinity, yield_core
 
 _SPIN_SECONDS = 1e-3  # After this, a waiting rank offers its core to other processes; at once if ranks share cores.
@@ -25,9 +26,12 @@ def _fence_with_lock() -> None:
         pass
 
 
-def _get_fence() -> Callable[[], None]:
+def _get_fence(comm: Communicator) -> Callable[[], None] | None:
+    """Return a memory barrier, or None on all ranks if it needs Numba and any rank lacks that. Collective."""
     if platform.machine().lower() in ("x86_64", "amd64"):
         return _fence_with_lock
+    if not all(all_gather_object(comm, is_installed("numba"))):
+        return None
     from anabranch.kernels.machine import memory_fence  # Imported lazily, because it loads Numba.
 
     fence: Callable[[], None] = memory_fence
@@ -48,6 +52,8 @@ class SpinBarrier:
     The ranks must agree on whether that happens. An impatient rank announces that it is deciding, and then looks at the
     counters once more. Either it sees that all ranks have arrived, or the late ones see its announcement.
 
+    Processors other than x86 need Numba for their memory barrier. Without it, every round uses `comm.barrier()`.
+
     Args:
         comm: Communicator of processes on one machine. Construction is collective.
 
@@ -56,7 +62,9 @@ class SpinBarrier:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self._fence, self._round = comm, _get_fence(), 0
+        fence = _get_fence(comm)
+        self._comm, self._fence, self._round = comm, fence or _fence_with_lock, 0
+        self._may_spin = fence is not None
         length = comm.size * _STRIDE
         counters = allocate_shared(comm, torch.zeros(length, dtype=torch.int64, device="cpu")).numpy().data
         self._rank = comm.rank
@@ -70,7 +78,7 @@ class SpinBarrier:
         self._fence()
         self._arrivals[self._rank] = self._round
         self._fence()
-        if (self._await_arrivals() or self._decide()) and not self._is_any_blocked():
+        if self._may_spin and (self._await_arrivals() or self._decide()) and not self._is_any_blocked():
             return 0.0
         start = time.monotonic()
         self._comm.barrier()

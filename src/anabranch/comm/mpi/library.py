@@ -2,7 +2,7 @@
 
 import os
 
-from anabranch.errors import no_mpi_library
+from anabranch.errors import MissingPackage, no_mpi_library
 from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.launch_info import count_local_ranks, detach_from_slurm_step
 from anabranch.utils.platforms import DEV_SHM
@@ -20,6 +20,8 @@ if (_folder := choose_mpi_folder(count_local_ranks())) != DEV_SHM:
 
 try:
     from mpi4py import MPI
+except MissingPackage:
+    raise
 except (ImportError, RuntimeError) as error:
     raise no_mpi_library() from error
 

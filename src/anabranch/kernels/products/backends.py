@@ -14,7 +14,6 @@ from time import thread_time
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from platformdirs import user_cache_path
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -188,6 +187,8 @@ def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) ->
     `rows` is the number of examples in a batch. The backends are timed once per processor and shape. The choice is
     cached on disk, so that repeated runs are bitwise identical.
     """
+    from platformdirs import user_cache_path  # `spread` must import without it
+
     from anabranch.kernels.machine import get_target, has_fma  # imports Numba
 
     shape = min(rows, _MAX_ROWS), min(inputs, _MAX_WIDTH), min(outputs, _MAX_WIDTH)
