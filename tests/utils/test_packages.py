@@ -23,7 +23,7 @@ def test_table_lists_the_default_installation_by_its_import_names() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     assert set(packages.DEPENDENCIES.values()) == {re.split("[<>=;]", line)[0] for line in project["dependencies"]}
     for module, name in packages.DEPENDENCIES.items():
-        assert f"\n{module}/__init__.py," in "\n" + distribution(name).read_text("RECORD")
+        assert re.search(rf"^{module}(/__init__)?\.py,", distribution(name).read_text("RECORD"), re.MULTILINE)
 
 
 @pytest.mark.usefixtures("_absent")
