@@ -8,7 +8,6 @@ from anabranch.cli.main import COMMANDS
 
 FEATURES = {
     "from anabranch import fit": "tyro",
-    "from anabranch import Callback": "matplotlib",  # Training checks for what it will need at its end.
     "from anabranch import plan": "tyro",
     "from anabranch import compare": "pandas",
     "from anabranch import MLPClassifier": "scikit-learn",

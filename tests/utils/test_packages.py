@@ -43,9 +43,3 @@ def test_other_code_and_lookups_are_not_affected() -> None:
     with pytest.raises(ModuleNotFoundError, match="No module named 'absent'"):
         exec("import absent", {"__name__": "program"})
     assert eval("find_spec('absent')", OURS | {"find_spec": importlib.util.find_spec}) is None
-
-
-@pytest.mark.usefixtures("_absent")
-def test_early_check_names_only_what_is_missing() -> None:
-    with pytest.raises(MissingPackage, match=r"^Drawing needs absent-package, .* pip install absent-package$"):
-        packages.require_packages("Drawing", "numpy", "absent")

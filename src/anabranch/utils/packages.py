@@ -26,22 +26,6 @@ def is_installed(module: str) -> bool:
     return sys.modules.get(module) is not None or importlib.util.find_spec(module) is not None
 
 
-def require_packages(feature: str, *modules: str) -> None:
-    """Raise `MissingPackage` unless all `modules` are installed. `feature` is the start of the message.
-
-    Only a feature that would first import them in the middle of training needs to call this.
-    """
-    if missing := [module for module in modules if not is_installed(module)]:
-        raise MissingPackage(_describe(feature, missing), name=missing[0])
-
-
-def _describe(feature: str, modules: Sequence[str]) -> str:
-    names = sorted(_PIP_NAMES[module] for module in modules)
-    if len(names) == 1:
-        return f"{feature} needs {names[0]}, which is not installed. Install it with: pip install {names[0]}"
-    return f"{feature} needs {len(names)} packages that are not installed. Run: pip install {' '.join(names)}"
-
-
 class _MissingPackageFinder:
     """An import hook that explains a missing package when one of Anabranch's own import statements asks for it.
 
@@ -53,8 +37,9 @@ class _MissingPackageFinder:
             return None
         if any(finder.find_spec(name, path, target) for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]):
             return None
-        message = _describe("This feature of Anabranch", [name])
-        missing = sorted(package for module, package in DEPENDENCIES.items() if not is_installed(module))
+        package = _PIP_NAMES[name]
+        message = f"This feature needs {package}, which is not installed. Install it with: pip install {package}"
+        missing = sorted(other for module, other in DEPENDENCIES.items() if not is_installed(module))
         if name in DEPENDENCIES and len(missing) > 1:  # The feature may need others too.
             message += f". For all features, run: pip install {' '.join(missing)}"
         raise MissingPackage(message, name=name)
