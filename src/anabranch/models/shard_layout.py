@@ -1,0 +1,37 @@
+"""The rows of each parameter that the processes of a worker hold under FSDP."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import torch
+
+
+@dataclass(frozen=True)
+class ShardLayout:
+    """The division of parameters along their first axis, as `torch.distributed.fsdp.fully_shard` makes it.
+
+    A part's flat weights are its rows of each parameter, in order and without padding. With one part, they are the flat
+    weights of the unsharded model.
+
+    Attributes:
+        shapes: Full shape of each trained parameter by name, in the order of the flat weights.
+        parts: Number of processes of a worker.
+    """
+
+    shapes: Mapping[str, torch.Size]
+    parts: int
+
+    def count_elements(self, part: int) -> int:
+        """Return the length of the flat weights of `part`."""
+        rows = {name: find_rows(shape, part, self.parts) for name, shape in self.shapes.items()}
+        return sum((rows[name].stop - rows[name].start) * shape[1:].numel() for name, shape in self.shapes.items())
+
+
+def find_rows(shape: torch.Size, part: int, parts: int) -> slice:
+    """Return the rows of a parameter that `part` holds. The last parts may hold fewer, or none.
+
+    A scalar counts as one row.
+    """
+    rows = shape[0] if shape else 1
+    length = -(-rows // parts)
+    return slice(min(part * length, rows), min((part + 1) * length, rows))
