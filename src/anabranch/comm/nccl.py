@@ -107,7 +107,7 @@ class DeviceGroups:
     def connect(self, comm: Communicator) -> DeviceGroup:
         """Return the process group of the ranks of `comm`. The first call for each communicator is collective."""
         if comm not in self._groups:
-            store = _open_store(comm)
+            store = open_store(comm)
             self._groups[comm] = LIBRARIES[self.device.type].make_group(store, comm.rank, comm.size)
             self._created.append((self._groups[comm], store))
         return self._groups[comm]
@@ -127,7 +127,7 @@ class DeviceGroups:
             self._world.barrier()  # NCCL's monitor threads poll the stores, which must outlive the groups on all ranks.
 
 
-def _open_store(comm: Communicator) -> Store:
+def open_store(comm: Communicator) -> Store:
     """Return an empty key-value store that the ranks of `comm` share. Collective.
 
     MPI has no store, so rank 0 then serves one on a free port.

@@ -1,9 +1,12 @@
 """Running a user's module on the meta device, where tensors have shapes but no values and take no memory."""
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -53,6 +56,29 @@ def copy_to_meta(module: nn.Module, companion: T) -> tuple[nn.Module, T]:
     for parameter in module.parameters():
         memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device="meta"), parameter.requires_grad)
     return copy_module(module, companion, memo)
+
+
+def copy_without_weights(module: nn.Module) -> nn.Module:
+    """Return a copy of `module` with the values of its buffers, but with its parameters on the meta device."""
+    return copy_module(module, None, {id(p): _to_meta(p) for p in module.parameters()})[0]
+
+
+@contextmanager
+def with_meta_parameters() -> Iterator[None]:
+    """Put the parameters of the modules that are built in this block on the meta device, but not their buffers."""
+    with register_module_parameter_registration_hook(lambda _module, _name, p: p if p.is_meta else _to_meta(p)):
+        yield
+
+
+def replace_parameters(module: nn.Module, replace: Callable[[str, nn.Parameter], nn.Parameter | None]) -> None:
+    """Put `replace(name, parameter)` in the place of each parameter of `module`, in order. Tied ones stay tied."""
+    replacements = {parameter: replace(name, parameter) for name, parameter in module.named_parameters()}
+    for part in module.modules():
+        part._parameters.update({name: replacements[p] for name, p in part._parameters.items() if p is not None})
+
+
+def _to_meta(parameter: Tensor) -> nn.Parameter:
+    return nn.Parameter(torch.empty(parameter.shape, dtype=parameter.dtype, device="meta"), parameter.requires_grad)
 
 
 def batch_for_meta(batch: Batch) -> Batch:

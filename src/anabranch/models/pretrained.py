@@ -14,8 +14,11 @@ from torch import Tensor, nn
 
 from anabranch.data.formats.plain_text import DOCUMENT_SEPARATOR, iter_text_chunks
 from anabranch.errors import AnabranchError, UsageError, flag
+from anabranch.models.meta import with_meta_parameters
+from anabranch.models.modes import eval_mode
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
+from anabranch.utils.tensorfile import read_tensor_file
 
 HF_INSTALL_COMMAND = "pip install 'anabranch[hf]'"
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -101,7 +104,7 @@ def load_causal_model(name: str) -> nn.Module:
     """Load the causal language model `name` with float32 weights, in training mode."""
     config = load_config(name)
     with _loading(name, "the weights") as transformers:
-        _check_safetensors(name, config, transformers)
+        _find_safetensors(name, config, transformers)
         model, report = transformers.AutoModelForCausalLM.from_pretrained(
             name,
             config=config,
@@ -110,18 +113,37 @@ def load_causal_model(name: str) -> nn.Module:
             use_safetensors=True,
             output_loading_info=True,
         )
-        if not _is_causal(model):
-            raise _not_causal_error(name, config)
+    check_causal(name, model, config)
     if missing := sorted(report["missing_keys"]):
         notice(f"hf:{name} has no weights for {format_name_list(missing)}, which start from random values.")
     trainable: nn.Module = model.train()
     return trainable
 
 
-def build_meta_model(name: str) -> nn.Module:
+def map_pretrained_weights(name: str, model: nn.Module) -> dict[str, Tensor] | None:
+    """Return the stored value of each parameter of `model`, mapped from the files of `name`, and load its buffers.
+
+    Return None if the files do not have all parameters in their final form, so that transformers must convert them.
+    """
+    with _loading(name, "the weights") as transformers:
+        files = _find_safetensors(name, model.config, transformers)
+        stored = {key: x for file in files for key, x in read_tensor_file(Path(file)).items()}
+    found: dict[int, Tensor] = {}
+    for key, tensor in model.state_dict(keep_vars=True).items():  # Only one name of a tied weight is stored.
+        values = stored.get(key, stored.get(key.removeprefix(f"{model.base_model_prefix}.")))
+        if values is not None and values.shape == tensor.shape:
+            found.setdefault(id(tensor), values)
+    if any(id(parameter) not in found for parameter in model.parameters()):
+        return None
+    for buffer in model.buffers():
+        buffer.copy_(found.get(id(buffer), buffer))
+    return {key: found[id(parameter)] for key, parameter in model.named_parameters()}
+
+
+def build_meta_model(name: str, *, real_buffers: bool = False) -> nn.Module:
     """Build the causal language model `name` on the meta device, from its configuration alone."""
-    config = load_config(name)
-    with _loading(name, "the architecture") as transformers, torch.device("meta"):
+    config, on_meta = load_config(name), with_meta_parameters() if real_buffers else torch.device("meta")
+    with _loading(name, "the architecture") as transformers, on_meta:
         model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32, trust_remote_code=False)
     model.loss_type = model.loss_type or "ForCausalLM"  # Otherwise transformers warns that it uses this default.
     trainable: nn.Module = model.train()
@@ -137,8 +159,8 @@ def save_pretrained(model: Any, tokenizer: PretrainedTokenizer, folder: Path) ->
         weights.chmod((folder / "config.json").stat().st_mode)
 
 
-def _check_safetensors(name: str, config: Any, transformers: Any) -> None:
-    """Raise unless every weight file that transformers would open for the model `name` is a safetensors file.
+def _find_safetensors(name: str, config: Any, transformers: Any) -> list[str]:
+    """Return the weight files that transformers would open for the model `name`. Raise unless all are safetensors.
 
     `use_safetensors=True` is not enough: an index, an adapter or the configuration can still point to a pickle, and a
     hub model without safetensors would be sent to a conversion service.
@@ -152,25 +174,28 @@ def _check_safetensors(name: str, config: Any, transformers: Any) -> None:
         raise UsageError(f"hf:{name} contains an adapter. Merge it into its base model with merge_and_unload first.")
     if explicit := getattr(config, "transformers_weights", None):
         raise UsageError(f"hf:{name} keeps its weights in {explicit}. Save them as {_WEIGHTS} with save_pretrained.")
-    if find(_WEIGHTS):
-        return
+    if weights := find(_WEIGHTS):
+        return [weights]
     shards = json.loads(Path(index).read_bytes())["weight_map"].values() if (index := find(_INDEX)) else ()
     if not shards or not all(shard.endswith(".safetensors") for shard in shards):
         raise UsageError(
             f"hf:{name} has no {_WEIGHTS}. Other weight files are not loaded, because a pickle can execute arbitrary "
             "code. If you trust the model, load it yourself and save it with save_pretrained."
         )
+    return [transformers.utils.cached_file(name, shard) for shard in sorted(set(shards))]
 
 
-def _is_causal(model: nn.Module) -> bool:
-    """Return whether a prediction is independent of later tokens.
+def check_causal(name: str, model: nn.Module, config: Any) -> None:
+    """Raise unless the predictions of `model` are independent of later tokens.
 
     transformers also loads encoders such as BERT as causal models, which then read the token that they are to predict.
     """
-    texts = [torch.tensor([[3, 4, last]]) for last in (5, 6)]
-    with torch.no_grad():  # With labels, transformers gives its one-time warnings about the loss while it is quiet.
+    texts = [torch.tensor([[3, 4, last]], device=next(model.parameters()).device) for last in (5, 6)]
+    # With labels, transformers gives its one-time warnings about the loss while it is quiet.
+    with _loading(name, "the weights"), eval_mode(model), torch.no_grad():
         first, second = (model(text, labels=text).logits[0, :2] for text in texts)
-    return torch.allclose(first, second, rtol=0, atol=1e-5 * float(first.abs().max()))
+    if not torch.allclose(first, second, rtol=0, atol=1e-5 * float(first.abs().max())):
+        raise _not_causal_error(name, config)
 
 
 def _not_causal_error(name: str, config: Any) -> UsageError:

@@ -4,6 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
+from torch import nn
+
+from anabranch.comm.base import Communicator
 
 
 @dataclass(frozen=True)
@@ -35,3 +38,20 @@ def find_rows(shape: torch.Size, part: int, parts: int) -> slice:
     rows = shape[0] if shape else 1
     length = -(-rows // parts)
     return slice(min(part * length, rows), min((part + 1) * length, rows))
+
+
+class ShardedNetwork(nn.Module):
+    """One process's part of a model. `fully_sharded.py` implements it, and is slow to import.
+
+    Attributes:
+        comm: Communicator of the worker's processes.
+        layout: The rows that each of them holds.
+    """
+
+    comm: Communicator
+    layout: ShardLayout
+
+    @property
+    def sharded_module(self) -> nn.Module:
+        """The module that computes, whose parameters are FSDP's."""
+        raise NotImplementedError

@@ -9,6 +9,7 @@ from torch.nn import functional as F
 
 from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.shard_layout import ShardedNetwork
 from anabranch.objectives.backprop import BackPropagation, Loss
 from anabranch.objectives.base import GradientReadyCallback, Objective, Precision, RandomStream
 from anabranch.objectives.convolutional import build_fast_forward
@@ -150,6 +151,11 @@ def back_propagation(
             network, loss=loss_fn, precision=precision, seed=seed, counter=counter
         )
         return Penalised(objective, network, penalty, network.compute_squared_norm) if penalty else objective
+    if isinstance(network, ShardedNetwork):
+        from anabranch.objectives.fully_sharded import FullyShardedBackPropagation  # FSDP is slow to import.
+
+        sharded = FullyShardedBackPropagation(network, loss=loss_fn, precision=precision, seed=seed, counter=counter)
+        return Penalised(sharded, network, penalty, sharded.compute_squared_norm) if penalty else sharded
     if loss is None and outputs == "softmax" and is_sigmoid_mlp(network):
         objective = SigmoidBackPropagation(network, precision=precision, seed=seed)
     elif loss is None and outputs == "softmax" and _should_fuse(network):

@@ -343,7 +343,10 @@ def _select_speeds(cluster: Cluster, run: ResolvedRun, model: torch.nn.Module) -
 
 
 def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
-    """Return a notice for the user if the simulation ignores the time of augmentation or data servers, else None."""
+    """Return a notice for the user if the simulation ignores the time of something that the run does, else None."""
+    parallel = run.config.parallel
+    if (parallel.cut == "fsdp" and parallel.split != 1) or (parallel.recompute and run.model_parallel_size == 1):
+        return "The times are those of whole workers, without FSDP or recomputation. `plan` prices both."
     if run.config.data.augment is None:
         notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
         return notice if run.data_servers else None

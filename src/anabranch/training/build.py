@@ -234,7 +234,7 @@ def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, 
     if options.description.is_built_in:
         with torch.device("meta") if on_meta else nullcontext():
             return build_network(options, seed, numerics, encoding)
-    with private_generators(derive_seed(_MODEL_SEED, seed)), default_modes():
+    with drawing_initial_weights(seed):
         if options.description.is_language_model:
             model = build_language_model(options.description, on_meta=on_meta).to(numerics.weight_dtype)
         else:
@@ -242,6 +242,13 @@ def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, 
     if sizes is not None:
         sizes.append(sum(p.nbytes for p in model.parameters() if not isinstance(p, nn.UninitializedParameter)))
     return model
+
+
+@contextmanager
+def drawing_initial_weights(seed: int) -> Iterator[None]:
+    """Seed the global RNGs in this block, as for the initial weights of a language model or a user's function."""
+    with private_generators(derive_seed(_MODEL_SEED, seed)), default_modes():
+        yield
 
 
 def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:

@@ -198,6 +198,7 @@ def conclude_run(
     network: nn.Module | None,
     journal: RunJournal,
     began: float,
+    evaluated: nn.Module | None = None,
 ) -> dict[str, Any]:
     """Evaluate the trained model, write the results, and return the summary.
 
@@ -208,24 +209,26 @@ def conclude_run(
         network: Network to evaluate: the model if it is supervised, the classifier made from a DBN, or None.
         journal: Journal that holds the task summaries.
         began: Value of `time.monotonic()` at the start of training.
+        evaluated: Sharded version of `network` to evaluate in its place.
     """
     parts, evaluator = run.user_objects, Evaluator(run, logs_progress=True)
     if folder and journal.model:
         restore_finished(folder, model, network, journal.finished)
     # Some modules, such as quantization observers, update buffers in evaluation mode. Test data must not leak in.
     trained_state = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
-    classification = evaluator.evaluate_classifier(network) if network is not None and evaluator.classifies else None
-    regression = None if network is None else evaluator.evaluate_regression(network)
-    test_loss = {} if network is None or parts.loss is None else evaluator.compute_loss(network, parts.loss)
-    if network is not None:
+    tested = network if evaluated is None else evaluated
+    classification = evaluator.evaluate_classifier(tested) if tested is not None and evaluator.classifies else None
+    regression = None if tested is None else evaluator.evaluate_regression(tested)
+    test_loss = {} if tested is None or parts.loss is None else evaluator.compute_loss(tested, parts.loss)
+    if tested is not None:
         value = classification.loss if classification else float(regression.predictions.sum()) if regression else None
-        evaluator.check_finite(network, test_loss["test_loss"] if test_loss else value)
-    if network is not None and parts.loss is not None and run.dataset.validation:
-        test_loss |= evaluator.compute_loss(network, parts.loss, "validation")
-    if regression and network is not None and not test_loss:
-        test_loss = {"test_loss": evaluator.measure_error(network)[1]}
+        evaluator.check_finite(tested, test_loss["test_loss"] if test_loss else value)
+    if tested is not None and parts.loss is not None and run.dataset.validation:
+        test_loss |= evaluator.compute_loss(tested, parts.loss, "validation")
+    if regression and tested is not None and not test_loss:
+        test_loss = {"test_loss": evaluator.measure_error(tested)[1]}
     # Metrics run on the training device.
-    metrics = None if network is None else evaluator.compute_metrics(network, final=True)
+    metrics = None if tested is None else evaluator.compute_metrics(tested, final=True)
     move_to_cpu(run, model, network)
     if folder:
         sampled = run.config.training.pretraining == "contrastive"

@@ -2,7 +2,8 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -16,7 +17,9 @@ from anabranch.data.examples import Rows
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import AnabranchError, PeerLost, flag
 from anabranch.models import DBN
+from anabranch.models.blocks import recomputing
 from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.shard_layout import ShardedNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
 from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 from anabranch.objectives.sharing import share_state
@@ -101,12 +104,33 @@ class ModelWorkload:
         self, callbacks: Sequence[Callback], run_phases: RunPhases, comm: Communicator, prefetcher: Prefetcher | None
     ) -> Summary | None:
         """Train and evaluate the model, and write the results. Return the run summary on the lead rank, else None."""
-        start_time, run = time.monotonic(), self.run
-        replica: ModelReplica = (
-            SingleRankReplica(comm, run)
-            if run.model_parallel_size == 1
-            else ShardedReplica(comm, run, self.folder.path if self.folder else None)
-        )
+        start_time = time.monotonic()
+        with self._open_replica(comm) as replica:
+            return self._train_replica(replica, callbacks, run_phases, comm, prefetcher, start_time)
+
+    @contextmanager
+    def _open_replica(self, comm: Communicator) -> Iterator[ModelReplica]:
+        run, folder = self.run, self.folder.path if self.folder else None
+        if run.model_parallel_size == 1:
+            yield SingleRankReplica(comm, run)
+        elif run.config.parallel.cut != "fsdp":
+            yield ShardedReplica(comm, run, folder)
+        else:
+            from anabranch.training.fsdp import open_fsdp_replica  # FSDP is slow to import.
+
+            with open_fsdp_replica(comm, run, folder) as replica:
+                yield replica
+
+    def _train_replica(
+        self,
+        replica: ModelReplica,
+        callbacks: Sequence[Callback],
+        run_phases: RunPhases,
+        comm: Communicator,
+        prefetcher: Prefetcher | None,
+        start_time: float,
+    ) -> Summary | None:
+        run = self.run
         journal = self._create_journal(comm, replica, callbacks)
         try:
             if comm.rank == 0:
@@ -121,8 +145,10 @@ class ModelWorkload:
             journal.close()  # flush the step log after a failure too, because it shows what led to the failure
         model = replica.get_full_model(phases.model)
         network = None if phases.network is None else replica.get_full_model(phases.network)
-        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time)
-        summary = run_on_leader(run, comm, journal.take_over, conclude)
+        evaluated = None if phases.network is None else replica.get_evaluated_model(phases.network)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time, evaluated)
+        with replica.helping_leader():
+            summary = run_on_leader(run, comm, journal.take_over, conclude)
         move_to_cpu(run, model, network)
         survivors = get_surviving_ranks(run, comm, run.server_ranks)
         survivors.barrier()
@@ -132,7 +158,12 @@ class ModelWorkload:
     def _create_journal(self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback]) -> RunJournal:
         options = self.run.config.run
         checkpoints = CheckpointManager(
-            self.folder, replica.team.rank, replica.get_state_tensors, options.checkpoint_seconds, replica.may_change
+            self.folder,
+            replica.team.rank,
+            replica.get_state_tensors,
+            options.checkpoint_seconds,
+            replica.may_change,
+            sharding=replica.sharding,
         )
         return replica.create_journal(
             comm,
@@ -266,7 +297,7 @@ class ModelPhases(ResolvedPhases):
             or run.user_objects.loss is not None
         )
         if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch or eval_every):
-            evaluation = EpochEvaluation(self._evaluator, self._replica.get_full_model(network))
+            evaluation = EpochEvaluation(self._evaluator, self._replica.get_evaluated_model(network))
         if (
             phase.capabilities.parts is not None
             and isinstance(network, SplitNetwork)
@@ -291,7 +322,7 @@ class ModelPhases(ResolvedPhases):
         shard = self._workload.make_shard(phase, comm, self._prefetcher)
         if name == TRAINING and comm.rank == 0:
             warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)
-        with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)):
+        with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)), _recomputing(run, network, comm):
             kept_epoch = supervise(network, shard, plan, comm, journal, name, self._workload.backend.wrap_objective)
         self._replica.gather(network, journal)
         if kept_epoch is not None:
@@ -334,6 +365,17 @@ class ModelPhases(ResolvedPhases):
             self._replica.gather(network, self._journal)
 
 
+@contextmanager
+def _recomputing(run: ResolvedRun, network: torch.nn.Module, comm: Communicator) -> Iterator[None]:
+    """Apply `--recompute` to `network`, unless it is a pipeline's stage, which recomputes by itself."""
+    is_wanted = run.config.parallel.recompute and not isinstance(network, SplitNetwork)
+    module = network.sharded_module if isinstance(network, ShardedNetwork) else network
+    with recomputing(module) if is_wanted else nullcontext(True) as has_effect:
+        if not has_effect and comm.rank == 0:
+            notice(f"{flag('recompute')} has no effect, because the model has no ModuleList or Sequential of layers.")
+        yield
+
+
 def _warn_if_workers_differ(strategy: Strategy, module: torch.nn.Module, comm: Communicator) -> None:
     """Warn if a user's synchronous strategy has left the workers with different weights. Collective."""
     if comm.size == 1 or name_of(strategy) is not None or capabilities_of(strategy).asynchronous:
@@ -362,6 +404,8 @@ def _describe_hardware(run: ResolvedRun) -> str:
         run.data_servers,
         options.processes,
     )
+    if options.cut == "fsdp" and options.split != 1:
+        ranks += ", FSDP" if run.model_parallel_size > 1 else ", FSDP is simulated without sharding"
     return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
 
 

@@ -9,7 +9,7 @@ replica. The strategy therefore does not need to know how the model is sharded.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,6 +32,7 @@ from anabranch.models.state import is_not_a_parameter, load_state_tensors, state
 from anabranch.strategies import EpochReport, TaskState
 from anabranch.strategies.edits import sum_bits
 from anabranch.training.build import build_for_shapes, iter_classifier_layers, iter_model_layers
+from anabranch.training.checkpoint import Sharding
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
@@ -50,10 +51,71 @@ class ModelShard(Protocol):
     comm: Communicator
 
 
-class ReplicaJournal(RunJournal):
+class LockstepJournal(RunJournal):
+    """A journal for one of several ranks of a `replica`, which decide together when to stop and when to save."""
+
+    def __init__(self, replica: Communicator, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._replica = get_untimed(replica)
+
+    def on_epoch(self, report: EpochReport) -> bool:
+        with self._helping_leader(), self._forbidding_edits("on_epoch"):
+            should_stop = super().on_epoch(report)
+        return bool(self._max_over_replica(should_stop))
+
+    def end(self) -> None:
+        with self._forbidding_edits("on_task_end"):
+            super().end()
+
+    def on_step(self, step: Step) -> None:
+        with self._forbidding_edits("on_step"):
+            super().on_step(step)
+
+    def list_leader_hooks(self) -> None:
+        """Return None, because callbacks see the full model, whose changes never reach the shards."""
+
+    @contextmanager
+    def _forbidding_edits(self, hook: str) -> Iterator[None]:
+        model = self._get_visible_model() if self._is_leader and hook in self._user_hooks else None
+        parameters = [] if model is None else list(model.parameters())
+        before = [(p.requires_grad, sum_bits(p)) for p in parameters]
+        yield
+        if before != [(p.requires_grad, sum_bits(p)) for p in parameters]:
+            raise UsageError(
+                "A callback froze or unfroze parameters or changed the weights, which is not supported with model "
+                "parallelism. Train in stages instead, with one call for each stage."
+            )
+
+    def checkpoint_due(self) -> bool:
+        """Return whether a checkpoint is due on any rank of the replica."""
+        return bool(self._max_over_replica(super().checkpoint_due()))
+
+    def stop_signal(self) -> int:
+        """Return the number of a stop signal that any rank of the replica has received, or 0."""
+        return self._max_over_replica(super().stop_signal())
+
+    def _helping_leader(self) -> AbstractContextManager[None]:
+        """Return a context in which the leader can evaluate the model."""
+        return nullcontext()
+
+    def _get_visible_model(self) -> nn.Module | None:
+        """Return the full model that callbacks can reach, if there is one."""
+        raise NotImplementedError
+
+    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
+        super()._reduce_requests(requests, comm)
+        self._replica.allreduce(requests, "max")
+
+    def _max_over_replica(self, value: int) -> int:
+        buffer = torch.tensor([int(value)])
+        self._replica.allreduce(buffer, op="max")
+        return int(buffer)
+
+
+class ReplicaJournal(LockstepJournal):
     """A training logger and checkpoint writer for a model that is sharded across ranks.
 
-    The ranks of a replica decide together when to stop and when to save. Checkpoints contain the full model.
+    Checkpoints contain the full model.
 
     Attributes:
         parts: This rank's model shard and the full model, by task name. Only the leader updates the full model.
@@ -62,9 +124,9 @@ class ReplicaJournal(RunJournal):
     def __init__(
         self, replica: Communicator, team: Communicator, folder: Path | None, *args: Any, **options: Any
     ) -> None:
-        super().__init__(*args, **options)
+        super().__init__(replica, *args, **options)
         self.parts: dict[str, tuple[ModelShard, nn.Module]] = {}
-        self._replica, self._in_first_replica = get_untimed(replica), team.rank == 0
+        self._in_first_replica = team.rank == 0
         self._allocate_full = partial(allocate_file_backed, folder=folder)
 
     def restored(self, task: str) -> TaskState | None:
@@ -83,36 +145,7 @@ class ReplicaJournal(RunJournal):
         """Report a finished epoch, with the full model gathered for evaluation. Return whether to stop training."""
         if self.is_evaluating():
             self.gather_full_model(report.task)
-        with self._forbidding_edits("on_epoch"):
-            should_stop = super().on_epoch(report)
-        return bool(self._max_over_replica(should_stop))
-
-    def on_step(self, step: Step) -> None:
-        with self._forbidding_edits("on_step"):
-            super().on_step(step)
-
-    def list_leader_hooks(self) -> None:
-        """Return None, because callbacks see the full model, whose changes never reach the shards."""
-
-    @contextmanager
-    def _forbidding_edits(self, hook: str) -> Iterator[None]:
-        is_watched = self._is_leader and hook in self._user_hooks
-        parameters = list(self.parts[str(self._running["task"])][1].parameters()) if is_watched else []
-        before = [(p.requires_grad, sum_bits(p)) for p in parameters]
-        yield
-        if before != [(p.requires_grad, sum_bits(p)) for p in parameters]:
-            raise UsageError(
-                "A callback froze or unfroze parameters or changed the weights, which is not supported with model "
-                "parallelism. Train in stages instead, with one call for each stage."
-            )
-
-    def checkpoint_due(self) -> bool:
-        """Return whether a checkpoint is due on any rank of the replica."""
-        return bool(self._max_over_replica(super().checkpoint_due()))
-
-    def stop_signal(self) -> int:
-        """Return the number of a stop signal that any rank of the replica has received, or 0."""
-        return self._max_over_replica(super().stop_signal())
+        return super().on_epoch(report)
 
     def save(self, state: TaskState, comm: Communicator) -> None:
         """Gather the sharded training state, and write a checkpoint in the same format as without model parallelism."""
@@ -140,8 +173,7 @@ class ReplicaJournal(RunJournal):
         Gathering first ensures that later checkpoints include the weights.
         """
         self.gather_full_model(str(self._running["task"]))
-        with self._forbidding_edits("on_task_end"):
-            super().end()
+        super().end()
 
     def gather_full_model(self, task: str) -> None:
         """Gather the sharded weights of the model being trained into the full model on rank 0.
@@ -183,14 +215,8 @@ class ReplicaJournal(RunJournal):
                 tensors[f"{_RANK_PREFIX.format(rank)}{name}" if name in tensors else name] = buffer
         return tensors
 
-    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
-        super()._reduce_requests(requests, comm)
-        self._replica.allreduce(requests, "max")
-
-    def _max_over_replica(self, value: int) -> int:
-        buffer = torch.tensor([int(value)])
-        self._replica.allreduce(buffer, op="max")
-        return int(buffer)
+    def _get_visible_model(self) -> nn.Module:
+        return self.parts[str(self._running["task"])][1]
 
 
 class ModelReplica(Protocol):
@@ -198,9 +224,11 @@ class ModelReplica(Protocol):
 
     Attributes:
         team: This rank's data-parallel group: the ranks that hold the same shard in all replicas.
+        sharding: How the parameters are divided, if each rank saves its own shard of them.
     """
 
     team: Communicator
+    sharding: Sharding | None = None
 
     def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         """Create this rank's `RunJournal`, which logs training progress and saves checkpoints."""
@@ -232,6 +260,14 @@ class ModelReplica(Protocol):
         """
         ...
 
+    def get_evaluated_model(self, shard: nn.Module) -> nn.Module:
+        """Return the module that the leader calls to evaluate the model of `shard`, within `helping_leader`."""
+        return self.get_full_model(shard)
+
+    def helping_leader(self) -> AbstractContextManager[None]:
+        """Return a context in which the leader can evaluate the model by itself. Collective."""
+        return nullcontext()
+
     def handle_peer_lost(self, error: PeerLost) -> PeerLost:
         """Return the exception that this rank should raise after losing contact with another rank.
 
@@ -244,7 +280,7 @@ class ModelReplica(Protocol):
         ...
 
 
-class SingleRankReplica:
+class SingleRankReplica(ModelReplica):
     """A `ModelReplica` that holds the complete model on one rank."""
 
     def __init__(self, comm: Communicator, run: ResolvedRun) -> None:
@@ -266,7 +302,7 @@ class SingleRankReplica:
             load_state_tensors(self._model, journal.model)
         return self._model
 
-    def build_classifier(self, dbn: DBN, _journal: RunJournal) -> nn.Module:
+    def build_classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
         return self._run.build_classifier(dbn).to(self._run.numerics.device)
 
     def get_full_model(self, shard: nn.Module) -> nn.Module:
@@ -275,7 +311,7 @@ class SingleRankReplica:
     def handle_peer_lost(self, error: PeerLost) -> PeerLost:
         return error
 
-    def gather(self, _shard: nn.Module, _journal: RunJournal) -> None:
+    def gather(self, shard: nn.Module, journal: RunJournal) -> None:
         """Do nothing, because this rank already holds the full model."""
 
 
@@ -308,7 +344,7 @@ def describe_replica_ranks(ranks: Sequence[int], ranks_per_replica: int, servers
     return f"{description} (part of {owners})"
 
 
-class ShardedReplica:
+class ShardedReplica(ModelReplica):
     """A `ModelReplica` that is sharded across several ranks, each of which needs memory only for its own shard.
 
     The leader also holds the full model, for evaluation and checkpoints. Its parameters are mapped from an anonymous

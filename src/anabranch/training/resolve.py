@@ -5,6 +5,7 @@ The settings are chosen in this order: device, data, model, hyperparameters, thr
 
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -36,7 +37,7 @@ from anabranch.objectives.numerics import FLOAT32
 from anabranch.strategies.declaration import rule_of
 from anabranch.strategies.one_process import OneProcess
 from anabranch.training import plans
-from anabranch.training.build import build_for_shapes, is_building_on_meta, resolve_model
+from anabranch.training.build import build_for_shapes, call_without_weights, is_building_on_meta, resolve_model
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
 from anabranch.training.config.checks import check_minimums, check_resolved_config
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
@@ -72,6 +73,12 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         cores: Number of cores available to this process.
         user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
+    if config.model.description.is_language_model and config.parallel.cut == "fsdp" and config.layout.span > 1:
+        return call_without_weights(partial(_resolve, config, dataset, cores, user_objects))
+    return _resolve(config, dataset, cores, user_objects)
+
+
+def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObjects) -> ResolvedRun:
     check_minimums(config)
     config = resolve_device(config)
     if config.model.description.is_language_model:

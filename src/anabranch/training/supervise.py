@@ -15,6 +15,7 @@ from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.shard_layout import ShardedNetwork
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
 from anabranch.objectives.evaluation.losses import measure_loss
 from anabranch.objectives.evaluation.measures import (
@@ -124,6 +125,8 @@ def supervise(
     if plan.counter:
         objective = Counted(objective, plan.counter)
     measure, quantity = (held_out, "validation error") if held_out else _choose_monitored_metric(network, plan, shard)
+    if measure and isinstance(network, ShardedNetwork):
+        measure = partial(_measure_on_first_part, measure, network.comm)
     task = Task(
         wrap_objective(objective, name, comm),
         shard,
@@ -149,6 +152,12 @@ def supervise(
         return None
     task.restore_best(comm)
     return task.best_epoch
+
+
+def _measure_on_first_part(measure: Measure, worker: Communicator) -> tuple[float, float]:
+    """Return the result of `measure` on the worker's first process, so that rounding cannot make them disagree."""
+    worker.broadcast(sums := torch.tensor(measure(), dtype=torch.float64, device="cpu"), root=0)
+    return float(sums[0]), float(sums[1])
 
 
 def _began_with_label_counts(restored: TaskState, comm: Communicator) -> bool:

@@ -45,6 +45,8 @@ def check_before_launch(config: Config) -> None:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
     _check_data_servers(config)
     _check_needs(config, "parameter server", "steps")
+    if config.parallel.cut == "fsdp":
+        _check_fsdp(config)
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
             f"{flag('survive')} requires a synchronous strategy, but this run uses an asynchronous one. Remove it. To "
@@ -70,6 +72,8 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
+    if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
+        _check_fsdp(config)
     if config.model.description.kind != "dbn":
         check_penalty(options.penalty)
         return
@@ -185,7 +189,7 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
                 f"{first_option} cannot be combined with {strategy_flag}, which divides the network itself "
                 f"according to {flag('parts')}. Remove {first_option}."
             )
-        case "split" if config.parallel.split == 1:
+        case "split" if config.parallel.split == 1 and config.parallel.cut != "fsdp":
             return f"{first_option} requires model parallelism. Add {flag('split')} 2."
         case "unsharded layers" if config.layout.span > 1:
             return format_unused("layers that are not sharded across ranks")
@@ -259,8 +263,10 @@ def _check_model_parallelism(config: Config) -> None:
     """Reject options that conflict with dividing the network between ranks."""
     if config.layout.parts is not None:
         _check_parts(config, config.layout.parts)
-    if config.parallel.split != 1:
+    if config.parallel.split != 1 or config.parallel.cut == "fsdp":
         _check_parallelism(config)
+    if config.parallel.recompute and config.model.description.kind == "dbn":
+        raise UsageError(f"{flag('recompute')} does not apply to a DBN, whose layers are pretrained singly. Remove it.")
     if config.layout.span > 1:
         _check_ranks(config, config.layout.span, "split" if config.layout.parts is None else "parts")
 
@@ -273,9 +279,27 @@ def _check_parallelism(config: Config) -> None:
             f"{flag('microbatches')} {parallel.microbatches} requires pipeline parallelism. "
             f"Add {flag('cut', 'layers')}, or remove {flag('microbatches')}."
         )
-    check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
+    if parallel.cut != "fsdp":
+        check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
     if config.model.description.kind == "dbn" and parallel.cut != "units":
         raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('cut', parallel.cut)}.")
+
+
+def _check_fsdp(config: Config) -> None:
+    """Reject a strategy or a way of running that FSDP does not support."""
+    parallel, capabilities, fsdp = config.parallel, config.capabilities(), flag("cut", "fsdp")
+    if not trains_by_steps(capabilities) or capabilities.parts is not None:
+        raise UsageError(
+            f"{fsdp} requires workers that take their steps together, which those of {flag('strategy')} "
+            f"{parallel.strategy} do not. Use a strategy such as allreduce or diloco, or another {flag('cut')}."
+        )
+    if config.layout.span > 1 and parallel.survive:
+        raise UsageError(f"{fsdp} cannot be combined with {flag('survive')}. Remove one of them.")
+    if config.layout.span > 1 and config.layout.processes < config.layout.ranks:
+        raise UsageError(
+            f"{fsdp} needs one process for each of the {config.layout.ranks} shards of all workers, but there are "
+            f"{config.layout.processes}. Start {config.layout.ranks}, or use fewer workers."
+        )
 
 
 def _check_ranks(config: Config, ranks: int, option: str) -> None:
@@ -307,7 +331,7 @@ def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
     """Reject `--recompute` without a pipeline of microbatches, where it would save no memory."""
     if recompute and (cut != "layers" or microbatches == 1):
         raise UsageError(
-            f"{flag('recompute')} only saves memory in a pipeline with several microbatches. Add "
+            f"{flag('recompute')} saves no memory with this kind of model parallelism. Add "
             f"{flag('cut', 'layers')} and {flag('microbatches')} 8, or remove {flag('recompute')}."
         )
 

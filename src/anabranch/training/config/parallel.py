@@ -21,6 +21,7 @@ from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.parser import choose_hosting, needs_server_ranks
 from anabranch.utils.fields import DefaultFalse, Option, option, options_of
+from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.option_names import (
     STANDARD_NAMES,
     STANDARD_VALUES,
@@ -29,8 +30,10 @@ from anabranch.utils.option_names import (
     to_standard_value,
 )
 
+Parallelism = Literal[Cut, "fsdp"]
 CutArgument = Annotated[
-    Cut, tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid}", help_behavior_hint="(default: tensor)")
+    Parallelism,
+    tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid,fsdp}", help_behavior_hint="(default: tensor)"),
 ]
 
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
@@ -216,11 +219,12 @@ class _Processes:
     tensor: within every layer; convolutional and locally connected layers by image region.
     pipeline: into stages of consecutive layers (see --microbatches).
     hybrid: convolutional layers by examples, fully connected layers by units (Krizhevsky 2014).
+    fsdp: each process holds a part of every parameter and takes a part of the batch, as with torch's FSDP.
     Alias: --cut, with the values units, layers and examples."""
     microbatches: int = option(1, needs=["no parts", "split"], least=1, timing=True)
     """Number of microbatches per minibatch, for --parallelism pipeline."""
-    recompute: bool = option(False, needs=["no parts", "split"], timing=True)
-    """Recompute activations in the backward pass instead of storing them, to save memory with --microbatches."""
+    recompute: bool = option(False, needs=["no parts"], timing=True)
+    """Recompute activations in the backward pass instead of storing them, to save memory."""
 
     @property
     def model_parallel_size(self) -> int:
@@ -297,6 +301,8 @@ class RankLayout:
         strategy_options, copies = options.explicit_strategy_options(), options.copies
         parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.model_parallel_size
+        if options.cut == "fsdp" and options.world in SINGLE_PROCESS_BACKENDS:
+            span = parts or 1  # Sharding changes only the rounding, and saves no memory within one process.
         default_per_replica = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
         per_replica = strategy_options.get("workers_per_replica", default_per_replica)
         needs_server = needs_server_ranks(entries, strategy_options | {"copies": copies}) or span > 1

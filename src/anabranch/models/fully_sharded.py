@@ -1,0 +1,240 @@
+"""A module that torch's `fully_shard` (FSDP2) divides among the processes of a worker, seen as its local shards.
+
+FSDP gathers from its own padded memory, so its shards cannot be views of a flat tensor. The strategy trains a copy of
+them, which is written back before each forward pass.
+"""
+
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any, Self, cast
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map_only
+
+from anabranch.comm.base import Communicator
+from anabranch.errors import UsageError, flag
+from anabranch.models.blocks import find_blocks
+from anabranch.models.meta import copy_without_weights, replace_parameters
+from anabranch.models.shard_layout import ShardedNetwork, ShardLayout, find_rows
+
+_RELEASE = -1  # in place of the number of a unit: the first process needs the others no longer
+
+
+class FullyShardedNetwork(ShardedNetwork):
+    """One process's part of `module`. Construction and `forward` are collective over `comm`.
+
+    It has the submodules and buffers of `module`, but its parameters are plain tensors: this process's rows of the
+    trained parameters.
+
+    Args:
+        module: The model, with parameters on the meta device and real buffers. It is sharded in place.
+        weights: The name and the full value of each parameter, of which only this process's rows are read.
+        comm: Communicator of the worker's processes.
+        mesh: The same processes, for torch.
+        device: This process's device.
+
+    Attributes:
+        sharded: The parameters of `module` that are trained, in the order of this module's.
+        call_order: A checksum of the order in which blocks have run since `begin_step`.
+        used: Indices in `sharded` of the parameters to which this process's examples have given a gradient since then.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        weights: Iterable[tuple[str, Tensor]],
+        comm: Communicator,
+        mesh: DeviceMesh,
+        device: torch.device,
+    ) -> None:
+        super().__init__()
+        _check_shardable(module)
+        self.comm, self._watched = comm, set[Tensor]()
+        self.begin_step()
+        self.layout = ShardLayout(
+            {name: p.shape for name, p in module.named_parameters() if p.requires_grad}, comm.size
+        )
+        twin = copy_without_weights(module)
+        self._units = self._shard(module, mesh)
+        _allocate(module, device)
+        self._parameters_by_name = parameters = cast(dict[str, DTensor], dict(module.named_parameters()))
+        with torch.no_grad():
+            for name, values in weights:
+                parameters[name].to_local().copy_(values[find_rows(values.shape, comm.rank, comm.size)])
+        self.sharded = [parameters[name] for name in self.layout.shapes]
+        replace_parameters(
+            twin,
+            lambda name, p: nn.Parameter(parameters[name].detach().to_local().clone()) if p.requires_grad else None,
+        )
+        self._pairs = list(zip([self, *list(twin.modules())[1:]], module.modules(), strict=True))
+        self._modules, self._parameters = twin._modules, twin._parameters
+        for ours, theirs in self._pairs:
+            ours._buffers, ours._non_persistent_buffers_set = theirs._buffers, theirs._non_persistent_buffers_set
+        self.training = module.training
+        self.forward = wraps(module.forward)(partial(self._forward))  # The signature tells where the labels go.
+
+    @property
+    def sharded_module(self) -> nn.Module:
+        return self._pairs[0][1]
+
+    def begin_step(self) -> None:
+        """Reset `call_order` and `used`."""
+        self.call_order, self.used = 0, set[int]()
+
+    def list_persistent_buffers(self) -> dict[str, Tensor]:
+        """Return the buffers that a state dict includes, by name."""
+        return {
+            f"{path}.{name}".lstrip("."): buffer
+            for path, part in self.named_modules()
+            for name, buffer in part.named_buffers(recurse=False)
+            if name not in part._non_persistent_buffers_set
+        }
+
+    def train(self, mode: bool = True) -> Self:
+        self.sharded_module.train(mode)  # It may keep some layers in evaluation mode.
+        for ours, theirs in self._pairs:
+            ours.training = theirs.training
+        return self
+
+    @contextmanager
+    def led_by_first(self) -> Iterator[None]:
+        """Let the first process run forward passes alone in this block, without gradients. Collective.
+
+        The others send their shards of each block that it asks for, and run the block's body once it has finished.
+        """
+        command = torch.tensor([_RELEASE], device="cpu")
+        if self.comm.rank:
+            self._push()
+            self.comm.broadcast(command, root=0)
+            while int(command) != _RELEASE:
+                (unit := self._units[int(command)]).unshard()
+                unit.reshard()
+                self.comm.broadcast(command, root=0)
+            yield
+            return
+
+        def request(number: int, unit: nn.Module, _: object) -> None:
+            if _is_sharded(unit):
+                self.comm.broadcast(command.fill_(number), root=0)
+
+        with ExitStack() as stack:
+            stack.callback(lambda: self.comm.broadcast(command.fill_(_RELEASE), root=0))
+            for number, unit in enumerate(self._units):
+                hook = partial(request, number)
+                stack.enter_context(cast(nn.Module, unit).register_forward_pre_hook(hook, prepend=True))
+            yield
+
+    @torch.no_grad()
+    def gather_into(self, full: nn.Module | None) -> None:
+        """Copy the weights and buffers into the unsharded module `full`, one at a time. Collective.
+
+        Processes that need no copy pass None.
+        """
+        self._push()
+        targets = {} if full is None else dict(full.named_parameters())
+        for name, parameter in self._parameters_by_name.items():
+            values = parameter.full_tensor()
+            if full is not None:
+                targets[name].copy_(values)
+        for name, buffer in self.named_buffers(remove_duplicate=False) if full is not None else ():
+            path, _, attribute = name.rpartition(".")
+            device = next(iter(targets.values())).device
+            cast(nn.Module, full).get_submodule(path)._buffers[attribute] = buffer.to(device, copy=True)
+
+    def _forward(self, *args: Any, **kwargs: Any) -> Any:
+        self._push()
+        for ours, theirs in self._pairs:
+            theirs.training = ours.training
+        try:
+            return self.sharded_module(*args, **kwargs)
+        finally:
+            if not torch.is_grad_enabled():
+                self._reshard()
+
+    @torch.no_grad()
+    def _push(self) -> None:
+        self._reshard()  # A unit that is still gathered would ignore the new weights.
+        torch._foreach_copy_([parameter.to_local() for parameter in self.sharded], list(self.parameters()))
+
+    def _reshard(self) -> None:
+        for unit in self._units:
+            unit.reshard()
+
+    def _shard(self, module: nn.Module, mesh: DeviceMesh) -> list[FSDPModule]:
+        """Shard each block that shares no parameter with the rest, and then the remaining parameters together."""
+        uses = Counter(id(p) for _, p in module.named_parameters(remove_duplicate=False))
+        units = [
+            block
+            for block in find_blocks(module)
+            if Counter(id(p) for _, p in block.named_parameters(remove_duplicate=False)).items() <= uses.items()
+        ]
+        indices = {p: index for index, p in enumerate(p for p in module.parameters() if p.requires_grad)}
+        for number, unit in enumerate([*units, module]):
+            places = [
+                (part, name, indices[p])
+                for part in unit.modules()
+                for name, p in part.named_parameters(recurse=False)
+                if p in indices
+            ]
+            unit.register_forward_hook(partial(self._record_call, number, places))
+            fully_shard(unit, mesh=mesh)
+        if include_unused := getattr(module, "set_reduce_scatter_unused_params", None):  # new in torch 2.13
+            include_unused(True)  # A process whose examples skip a layer must still send a gradient for it.
+        in_blocks = {id(p) for unit in units for p in unit.parameters()}
+        has_own = any(id(p) not in in_blocks for p in module.parameters())
+        return cast(list[FSDPModule], [*units, *[module] * has_own])
+
+    def _record_call(
+        self, number: int, places: list[tuple[nn.Module, str, int]], _unit: nn.Module, _args: object, output: Any
+    ) -> Any:
+        for part, name, index in places:  # The gathered parameters exist from the first call on.
+            if (gathered := getattr(part, name)) not in self._watched:
+                self._watched.add(gathered)
+                gathered.register_hook(lambda _, index=index: self.used.add(index))
+        self.call_order = zlib.crc32(number.to_bytes(4), self.call_order)
+        # FSDP's backward hook is lost if the next layer changes a view in place.
+        return tree_map_only(Tensor, _copy_if_view, output) if isinstance(output, Tensor | tuple) else None
+
+
+def _copy_if_view(x: Tensor) -> Tensor:
+    return x.clone() if x.requires_grad and x._is_view() else x
+
+
+def _is_sharded(unit: nn.Module) -> bool:
+    """Return whether the parameters that `unit` gathers itself, and not its blocks, are sharded now."""
+    return any(isinstance(p, DTensor) for p in unit.parameters(recurse=False)) or any(
+        _is_sharded(child) for child in unit.children() if not isinstance(child, FSDPModule)
+    )
+
+
+def _allocate(module: nn.Module, device: torch.device) -> None:
+    """Allocate the shards of `module` on `device`, and move its buffers there."""
+    buffers = [(part, dict(part._buffers)) for part in module.modules()]
+    module.to_empty(device=device)
+    for part, named in buffers:
+        part._buffers.update({name: x.to(device) for name, x in named.items() if x is not None})
+
+
+_UNSHARDABLE: dict[str, Callable[[nn.Module], bool]] = {
+    "has a parameter without dimensions. Give it the shape [1]": lambda part: any(
+        not p.dim() for p in part.parameters(recurse=False)
+    ),
+    "has extra state. Keep it in a buffer": lambda part: type(part).get_extra_state is not nn.Module.get_extra_state,
+    "changes its weights because of max_norm. Remove that argument": lambda part: bool(getattr(part, "max_norm", None)),
+    "has sparse gradients. Pass sparse=False": lambda part: getattr(part, "sparse", False) is True,
+    "is compiled with TorchScript. Pass the original module": lambda part: isinstance(part, torch.jit.ScriptModule),
+}
+
+
+def _check_shardable(module: nn.Module) -> None:
+    for name, part in module.named_modules():
+        for problem, applies in _UNSHARDABLE.items():
+            if applies(part):
+                raise UsageError(f"{name or type(part).__name__} {problem}, or remove {flag('cut', 'fsdp')}.")

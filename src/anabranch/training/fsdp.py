@@ -1,0 +1,166 @@
+"""`--parallelism fsdp`: a replica whose processes each hold some rows of every parameter and take a part of the batch.
+
+As with other model parallelism, the strategy runs between the ranks that hold the same shard (see `replica.py`).
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.torch.mesh import open_worker_mesh
+from anabranch.errors import PeerLost
+from anabranch.models import DBN
+from anabranch.models.fully_sharded import FullyShardedNetwork
+from anabranch.models.meta import copy_without_weights, replace_parameters
+from anabranch.models.pretrained import build_meta_model, check_causal, map_pretrained_weights
+from anabranch.models.state import ModuleState
+from anabranch.strategies import EpochReport
+from anabranch.training.build import build_model, build_unchecked_model, building_on_meta, drawing_initial_weights
+from anabranch.training.checkpoint import Sharding
+from anabranch.training.journal import RunJournal
+from anabranch.training.replica import LockstepJournal, ModelReplica, split_into_replicas
+from anabranch.training.run import NO_OBJECTS, ResolvedRun
+from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
+from anabranch.utils.tensorfile import allocate_file_backed
+
+_LARGE_MODEL_BYTES = 2**30
+
+
+class FsdpReplica(ModelReplica):
+    """A `ModelReplica` that is sharded with FSDP. The first worker's processes evaluate it together.
+
+    The trained model is gathered into memory that is mapped from an anonymous file, one parameter at a time.
+
+    Args:
+        comm: Communicator of all ranks.
+        worker: Communicator of this worker's ranks.
+        team: Communicator of the ranks that hold the same shard.
+        mesh: The ranks of `worker`, for torch.
+        run: The resolved run.
+        folder: Directory for the anonymous file, or None for the system's temporary directory.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        worker: Communicator,
+        team: Communicator,
+        mesh: DeviceMesh,
+        run: ResolvedRun,
+        folder: Path | None,
+    ) -> None:
+        self.team, self._worker, self._run, self._folder, self._is_leader = team, worker, run, folder, comm.rank == 0
+        self.user_module: nn.Module | None = None
+        with drawing_initial_weights(run.seed):
+            module, weights = self._open_model()
+            self._full = copy_without_weights(module) if self.user_module is None else self.user_module
+            self.network = FullyShardedNetwork(module, weights, worker, mesh, run.numerics.device)
+        self.sharding = Sharding(self.network.layout, worker)
+        if run.model.kind == "hf":
+            check_causal(run.model.name, self.network, self._full.config)
+        if self._is_leader and any(isinstance(part, _BatchNorm) and part.training for part in module.modules()):
+            notice(
+                "With FSDP, batch normalization sees only each process's part of a batch, as with DDP. The result "
+                "differs from that of an unsharded run."
+            )
+
+    def _open_model(self) -> tuple[nn.Module, Iterable[tuple[str, Tensor]]]:
+        """Return the model with its parameters on the meta device, and their initial values by name."""
+        run = self._run
+        if run.model.kind == "hf":
+            module = build_meta_model(run.model.name, real_buffers=True).to(run.numerics.weight_dtype)
+            if (weights := map_pretrained_weights(run.model.name, module)) is not None:
+                return module, weights.items()
+        elif run.model.kind == "transformer":
+            with building_on_meta():
+                module = build_unchecked_model(run.config.model, run.seed, run.numerics)
+            return module, module.iter_initial_weights()  # type: ignore[operator]
+        whole = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
+        if run.user_objects.build is not build_model:
+            self.user_module = whole
+        elif self._is_leader and (size := sum(p.nbytes for p in whole.parameters())) >= _LARGE_MODEL_BYTES:
+            logger.info(f"Each process builds the whole model ({format_memory_size(size)}), and then keeps its shard.")
+        return copy_without_weights(whole), whole.named_parameters()
+
+    def create_journal(self, *args: Any, **options: Any) -> RunJournal:
+        return _FsdpJournal(self, self._worker, *args, **options)
+
+    def may_change(self, name: str) -> bool:
+        return False
+
+    def get_state_tensors(self) -> dict[str, Tensor]:
+        """Return the model's buffers. A checkpoint has the parameters in each process's own state."""
+        return self.network.list_persistent_buffers()
+
+    def prepare_model(self, journal: RunJournal) -> nn.Module:
+        ModuleState(self.network).load_buffers(journal.model)
+        return self.network
+
+    def build_classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
+        raise AssertionError("The options of a DBN exclude FSDP.")
+
+    def get_full_model(self, shard: nn.Module) -> nn.Module:
+        return self._full
+
+    def get_evaluated_model(self, shard: nn.Module) -> nn.Module:
+        return shard
+
+    def helping_leader(self) -> AbstractContextManager[None]:
+        return self.network.led_by_first() if self.team.rank == 0 else nullcontext()
+
+    def handle_peer_lost(self, error: PeerLost) -> PeerLost:
+        return error
+
+    def gather(self, shard: nn.Module, journal: RunJournal) -> None:
+        """Gather the first worker's weights on the leader, and make room for them wherever `fit` returns the model."""
+        is_returned = self._run.user_objects.finished is not NO_OBJECTS.finished
+        if next(self._full.parameters()).is_meta and (self._is_leader or is_returned):
+            sizes = [p.numel() for p in self._full.parameters()]
+            views = iter(allocate_file_backed(sum(sizes), self._run.numerics.weight_dtype, self._folder).split(sizes))
+            replace_parameters(self._full, lambda _, p: nn.Parameter(next(views).view(p.shape), p.requires_grad))
+        if self.team.rank == 0:
+            self.network.gather_into(self._full if self._is_leader else None)
+
+
+class _FsdpJournal(LockstepJournal):
+    """The journal of a process of `replica`. Each process saves its own shard."""
+
+    def __init__(self, replica: FsdpReplica, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._model_replica = replica
+
+    def on_epoch(self, report: EpochReport) -> bool:
+        self._update_user_module()
+        return super().on_epoch(report)
+
+    def end(self) -> None:
+        self._update_user_module()
+        super().end()
+
+    def _helping_leader(self) -> AbstractContextManager[None]:
+        return self._model_replica.helping_leader()
+
+    def _get_visible_model(self) -> nn.Module | None:
+        return self._model_replica.user_module
+
+    def _update_user_module(self) -> None:
+        """Give the user's module the current weights, if a callback might look at them."""
+        replica = self._model_replica
+        if replica.user_module is not None and self._max_over_replica(bool(self._user_hooks)):
+            replica.gather(replica.network, self)
+
+
+@contextmanager
+def open_fsdp_replica(comm: Communicator, run: ResolvedRun, folder: Path | None) -> Iterator[FsdpReplica]:
+    """Connect the processes of each worker, shard the model among them, and yield this rank's replica. Collective."""
+    worker, team = split_into_replicas(comm, run.model_parallel_size)
+    with open_worker_mesh(comm, worker, run.numerics.device) as mesh:
+        yield FsdpReplica(comm, worker, team, mesh, run, folder)
