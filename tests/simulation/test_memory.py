@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.simulation.auto_split import get_machine_memory
 from anabranch.simulation.replica import count_values_per_weight, parse_memory
+from anabranch.utils.cores import get_machine_memory
 from anabranch.utils.formatting import format_memory_size
 
 

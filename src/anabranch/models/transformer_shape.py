@@ -1,6 +1,7 @@
 """The sizes of a transformer language model, and the texts that describe them."""
 
 import math
+import re
 from dataclasses import dataclass, fields
 from typing import Any, Self
 
@@ -11,6 +12,25 @@ _SYNONYMS = {"width": "hidden", "context": "sequence_length", "seq": "sequence_l
 _SWITCHES = ("gated", "tied_embeddings", "fused_attention")
 _BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _HIDDEN_PER_LAYER = 128  # The aspect ratio of GPT-3 175B (12,288 / 96) and of Llama 7B (4,096 / 32).
+_COUNT = re.compile(r"(\d+\.?\d*(?:e\+?\d+)?) ?([kmbt]?)", re.IGNORECASE)
+_MULTIPLIERS = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
+
+
+def parse_parameter_count(text: str) -> float | None:
+    """Return the number that a text such as 7B, 125M or 1e9 stands for, or None if the text is not a count."""
+    match = _COUNT.fullmatch(text.strip())
+    return float(match[1]) * _MULTIPLIERS[match[2].lower()] if match else None
+
+
+def format_parameter_count(count: float) -> str:
+    """Return a count of a million or more as a text such as 7B."""
+    suffix = next(suffix for suffix in "tbm" if count >= _MULTIPLIERS[suffix])
+    return f"{count / _MULTIPLIERS[suffix]:.4g}{suffix.upper()}"
+
+
+def lists_sizes(text: str) -> bool:
+    """Return whether `text` is meant for `TransformerShape.parse`. `transformer:build` names a user's function."""
+    return re.fullmatch(r"transformer(:.*=.*|:)?", text) is not None
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,12 @@
 """The profile of a model, from any of the ways to name one."""
 
-import re
 from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.models.transformer_shape import format_parameter_count, lists_sizes, parse_parameter_count
 from anabranch.planning.transformer_profile import TransformerSizes
 from anabranch.simulation.profiles.profile import MeasuredStep, ModelProfile
-
-_COUNT = re.compile(r"(\d+\.?\d*(?:e\+?\d+)?) ?([kmbt]?)", re.IGNORECASE)
-_MULTIPLIERS = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 
 
 def profile_model(
@@ -54,9 +51,9 @@ def profile_model(
 
 
 def _profile_source(model: Any, example: Any, sequence_length: int | None) -> ModelProfile:
-    if isinstance(model, str) and (match := _COUNT.fullmatch(model.strip())):
-        model = float(match[1]) * _MULTIPLIERS[match[2].lower()]
-    elif isinstance(model, str) and re.fullmatch(r"transformer(:.*=.*|:)?", model):
+    if isinstance(model, str) and (count := parse_parameter_count(model)) is not None:
+        model = count
+    elif isinstance(model, str) and lists_sizes(model):
         model = TransformerSizes.parse(model)
     if not isinstance(model, ModelProfile | TransformerSizes | int | float):
         from anabranch.planning.module_profile import profile_module  # Sizes alone need no tracing.
@@ -74,7 +71,6 @@ def _profile_source(model: Any, example: Any, sequence_length: int | None) -> Mo
     sizes = replace(sizes, sequence_length=sequence_length or sizes.sequence_length)
     if isinstance(model, TransformerSizes):
         return sizes.to_profile()
-    suffix = next(suffix for suffix in "tbm" if model >= _MULTIPLIERS[suffix])
-    name = f"{model / _MULTIPLIERS[suffix]:.4g}{suffix.upper()}"
+    name = format_parameter_count(model)
     note = f"{name} is assumed to be {sizes}, with sequences of {sizes.sequence_length:,} tokens."
     return replace(sizes.to_profile(), name=name, notes=(note,))

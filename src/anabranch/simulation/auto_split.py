@@ -3,16 +3,14 @@
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.split_search import apply_plan, choose_plan_for_config, describe_choice, format_plan_arguments
 from anabranch.training.config.schema import Config
-from anabranch.utils.cores import count_usable_cores, read_memory_limit
+from anabranch.utils.cores import count_usable_cores, get_machine_memory
 from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
-from anabranch.utils.platforms import CGROUPS, get_physical_memory
 from anabranch.utils.status import logger
 
 DEFAULT_CLUSTER_NAME = "laptop"
@@ -87,13 +85,3 @@ def make_local_cluster(core_count: int) -> Cluster:
     ]
     processes, slowdowns = zip(*known, strict=True)
     return replace(example, nodes=replace(example.nodes, cores=core_count, processes=processes, slowdown=slowdowns))
-
-
-def get_machine_memory(groups: Path = CGROUPS) -> int:
-    """Return this process's memory limit in bytes: the machine's RAM, or the limit of its container or batch job.
-
-    Args:
-        groups: Mount point of the cgroup file system.
-    """
-    physical = get_physical_memory()
-    return min(physical, read_memory_limit(groups) or physical)

@@ -1,13 +1,14 @@
-"""The language models that a run can name: `gpt` and `hf:NAME`."""
+"""The language models that a run can name: `gpt`, `transformer:SIZES` or a parameter count, and `hf:NAME`."""
 
 from contextlib import nullcontext
 from dataclasses import replace
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from anabranch.data.formats.plain_text import ByteTokenizer, Tokenizer
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag
+from anabranch.models.llama import Transformer
 from anabranch.models.pretrained import (
     PretrainedTokenizer,
     build_meta_model,
@@ -16,14 +17,22 @@ from anabranch.models.pretrained import (
     load_config,
 )
 from anabranch.models.transformer import BYTES, GPT
-from anabranch.training.config.model import ModelDescription, TransformerSizes
+from anabranch.training.config.model import ModelDescription, SpecifiedSizes
+from anabranch.utils.cores import get_machine_memory
+from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.notices import notice
 
 _CONTEXT = 128
-_GPT_SIZES = TransformerSizes(layers=4, width=128, heads=4, context=_CONTEXT)
+_GPT_SIZES = SpecifiedSizes(layers=4, width=128, heads=4, context=_CONTEXT)
+_TRAINING_COPIES = 4  # Weights, gradients and the two moments of AdamW.
 
 
 def resolve_language_model(model: ModelDescription) -> ModelDescription:
     """Return the description of a language model with its missing sizes filled in, and validate them."""
+    if model.shape:
+        if model.shape.sequence_length == 1:
+            raise UsageError(f"{model} leaves no next token to predict. Use a sequence_length of 2 or more.")
+        return model
     if model.kind == "gpt":
         sizes = model.transformer.with_defaults(_GPT_SIZES)
         if sizes.specified["width"] % sizes.specified["heads"]:
@@ -38,11 +47,13 @@ def resolve_language_model(model: ModelDescription) -> ModelDescription:
         raise UsageError(
             f"hf:{model.name} takes at most {limit:,} tokens, not {context:,}. Use context={limit} or less."
         )
-    return replace(model, transformer=TransformerSizes(context=context))
+    return replace(model, transformer=SpecifiedSizes(context=context))
 
 
 def get_context(model: ModelDescription) -> int:
     """Return the number of tokens in each window of text that the language model trains on."""
+    if model.shape:
+        return model.shape.sequence_length
     return resolve_language_model(model).transformer.specified["context"]
 
 
@@ -50,19 +61,58 @@ def get_vocabulary(model: ModelDescription) -> int:
     """Return the number of distinct tokens that the language model takes."""
     if model.kind == "hf":
         return int(load_config(model.with_absolute_folder().name).get_text_config().vocab_size)
-    return BYTES
+    return model.shape.vocabulary if model.shape else BYTES
 
 
 def build_language_model(model: ModelDescription, *, on_meta: bool = False) -> nn.Module:
-    """Build `gpt` with weights from the global RNG, or load a pretrained model. `on_meta` leaves the weights out."""
+    """Build a model with weights from the global RNG, or load a pretrained one. `on_meta` leaves the weights out."""
     model = resolve_language_model(model)
     if model.kind == "hf":
         return build_meta_model(model.name) if on_meta else load_causal_model(model.name)
+    if model.shape and not on_meta:
+        check_model_fits(model, copies=1)
     sizes = model.transformer.specified
     with torch.device("meta") if on_meta else nullcontext():
+        if model.shape:
+            return Transformer(model.shape)
         return GPT(sizes["width"], sizes["layers"], sizes["heads"], sizes["context"])
 
 
+def check_model_fits(model: ModelDescription, parts: int = 1, *, copies: int = _TRAINING_COPIES) -> None:
+    """Raise if a language model cannot fit in this machine's memory, even without its activations.
+
+    Args:
+        model: The language model. Its weights are not allocated.
+        parts: Number of processes that shard the model.
+        copies: Number of float32 values that this machine holds for each parameter of one shard.
+    """
+    parameters = sum(parameter.numel() for parameter in build_language_model(model, on_meta=True).parameters())
+    needed, memory = parameters * torch.float32.itemsize * copies / parts, get_machine_memory()
+    if needed > memory:
+        raise UsageError(
+            f"{model} has {parameters:,} parameters and needs at least {format_memory_size(needed)} of memory"
+            f"{f' when split into {parts} shards' * (parts > 1)}, but this machine has {format_memory_size(memory)}. "
+            f"Use a smaller model, or shard it over {'more' if parts > 1 else 'several'} machines with "
+            f"{flag('model_parallel')} N {flag('parallelism')} fsdp."
+        )
+
+
 def load_tokenizer(model: ModelDescription) -> Tokenizer:
-    """Return the tokenizer of a language model."""
-    return PretrainedTokenizer(model.with_absolute_folder().name) if model.kind == "hf" else ByteTokenizer()
+    """Return the tokenizer with which a language model reads text."""
+    if model.kind == "hf":
+        return PretrainedTokenizer(model.with_absolute_folder().name)
+    return ByteTokenizer() if (vocabulary := get_vocabulary(model)) == BYTES else _MismatchedBytes(vocabulary)
+
+
+class _MismatchedBytes(ByteTokenizer):
+    """The bytes of a text, for a model with another vocabulary. Only reading text is affected, not token files."""
+
+    def __init__(self, vocabulary: int) -> None:
+        self._vocabulary = vocabulary
+
+    def encode(self, content: bytes, name: str) -> Tensor:
+        remedy = f"Set vocabulary={BYTES} in the model's sizes, or pass a .npy or .bin file of token ids."
+        if self._vocabulary < BYTES:
+            raise UsageError(f"{name} is read as bytes, but the model has only {self._vocabulary} tokens. {remedy}")
+        notice(f"{name} is read as bytes, which use only {BYTES} of the model's {self._vocabulary:,} tokens. {remedy}")
+        return super().encode(content, name)

@@ -19,6 +19,7 @@ from anabranch.utils.platforms import (
     OWN_CGROUPS,
     call_after_fork,
     get_affinity,
+    get_physical_memory,
     get_tree_cpu_seconds,
 )
 
@@ -133,6 +134,16 @@ def read_memory_limit(root: Path = CGROUPS, membership: str | None = None) -> in
     }
     limits = [_read(folder / name).strip() for folder in folders for name in ("memory.max", "memory.limit_in_bytes")]
     return min((int(limit) for limit in limits if limit.isdecimal()), default=None)
+
+
+def get_machine_memory(groups: Path = CGROUPS) -> int:
+    """Return this process's memory limit in bytes: the machine's RAM, or the limit of its container or batch job.
+
+    Args:
+        groups: Mount point of the cgroup file system.
+    """
+    physical = get_physical_memory()
+    return min(physical, read_memory_limit(groups) or physical)
 
 
 def _cgroup_folders(root: Path, membership: str, controller: str) -> Iterator[Path]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from anabranch.errors import UsageError, find_closest_name, flag
 from anabranch.models.convolutional import Convolutional
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
+from anabranch.models.transformer_shape import TransformerShape, lists_sizes, parse_parameter_count
 from anabranch.utils.fields import DefaultFloat, DefaultInt
 from anabranch.utils.imports import is_import_path
 
@@ -23,13 +24,16 @@ _MAX_UNITS = 999_999_999
 _LANGUAGE_TRAINING: dict[str, dict[str, float | str]] = {
     "gpt": {"optimizer": "adamw", "learning_rate": DefaultFloat(0.001), "epochs": DefaultInt(5)},
     "hf": {"optimizer": "adamw", "learning_rate": DefaultFloat(5e-5), "epochs": DefaultInt(3)},
+    "transformer": {"optimizer": "adamw", "learning_rate": DefaultFloat(0.001), "epochs": DefaultInt(5)},
 }
-_LANGUAGE_BATCH = {"gpt": 16, "hf": 8}
+_LANGUAGE_BATCH = {"gpt": 16, "hf": 8, "transformer": 16}
+_BATCH_TOKENS = 8192  # The logits of more tokens take several gigabytes with the default vocabulary.
+_RATE_TIMES_HIDDEN = 0.5  # GPT-3 used 6e-4 at a hidden size of 768, and 1.2e-4 at 4,096 (Brown et al. 2020).
 
 
 @dataclass(frozen=True)
-class TransformerSizes:
-    """The sizes in the name of a language model, as in `gpt:layers=2,width=64`. None means not specified."""
+class SpecifiedSizes:
+    """The sizes in the name of `gpt` or `hf:NAME`, as in `gpt:layers=2,width=64`. None means not specified."""
 
     layers: int | None = None
     width: int | None = None
@@ -41,7 +45,7 @@ class TransformerSizes:
         """The sizes that are not None, by name."""
         return {name: size for name, size in asdict(self).items() if size is not None}
 
-    def with_defaults(self, defaults: "TransformerSizes") -> "TransformerSizes":
+    def with_defaults(self, defaults: "SpecifiedSizes") -> "SpecifiedSizes":
         """Return a copy that takes its unspecified sizes from `defaults`."""
         return replace(defaults, **self.specified)
 
@@ -54,25 +58,31 @@ class ModelDescription:
     """The parsed value of the `--model` option.
 
     Attributes:
-        kind: "dbn", "mlp", the name of a convolutional architecture, "gpt" or "hf" for a language model, "function"
-            for a user's function that returns a module, or "object" for a module passed from Python.
+        kind: "dbn", "mlp", the name of a convolutional architecture, "gpt", "transformer" or "hf" for a language
+            model, "function" for a user's function that returns a module, or "object" for a module passed from Python.
         sizes: Layer sizes of a DBN or an MLP, input first. Empty if they are to be inferred from the data.
         name: Import path (module:function) of a function, class name of an object, or hub name or folder of a
             Hugging Face model.
         network: Input shape and layers of a convolutional network, as far as they are known. For an architecture with
             fixed layers, only the output layer is listed.
-        transformer: Sizes of a language model. A Hugging Face model has only a context length.
+        transformer: Sizes of `gpt`, or the context length of a Hugging Face model.
+        shape: Sizes of `transformer:SIZES`, or of the transformer that a parameter count such as 7B stands for.
     """
 
     kind: str
     sizes: tuple[int, ...] = ()
     name: str = ""
     network: Convolutional = field(default_factory=Convolutional)
-    transformer: TransformerSizes = TransformerSizes()
+    transformer: SpecifiedSizes = SpecifiedSizes()
+    shape: TransformerShape | None = None
 
     @classmethod
     def parse(cls, text: str) -> "ModelDescription":
-        """Parse a value such as dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, gpt, hf:NAME or module:function."""
+        """Parse a value such as dbn, mlp:784-500-10, cnn:28x28-conv32@5-10, gpt, 7B, hf:NAME or module:function."""
+        if (count := parse_parameter_count(text)) is not None:
+            return cls("transformer", shape=TransformerShape.from_parameters(count))
+        if lists_sizes(text):
+            return cls("transformer", shape=TransformerShape.parse(text))
         kind, _, rest = text.partition(":")
         if kind in LAYERED:
             return cls(kind, _parse_sizes(text, rest) if rest else ())
@@ -103,17 +113,21 @@ class ModelDescription:
 
     @property
     def is_language_model(self) -> bool:
-        """Whether the model is `gpt` or `hf:NAME`, which learn to predict the next token of a text file."""
+        """Whether the model is `gpt`, a transformer given by its sizes or `hf:NAME`, which predict the next token."""
         return self.kind in _LANGUAGE_TRAINING
 
     @property
     def training_defaults(self) -> Mapping[str, float | str]:
         """The training options for which this kind of model has its own defaults."""
+        if self.shape and (rate := _RATE_TIMES_HIDDEN / self.shape.hidden) < 0.001:
+            return _LANGUAGE_TRAINING[self.kind] | {"learning_rate": DefaultFloat(f"{rate:.2g}")}
         return ARCHITECTURES[self.kind].training if self.is_convolutional else _LANGUAGE_TRAINING.get(self.kind, {})
 
     @property
     def max_default_batch(self) -> int | None:
         """The largest default batch size of a language model, whose examples are long. None for other models."""
+        if self.shape:
+            return max(1, min(_LANGUAGE_BATCH[self.kind], _BATCH_TOKENS // self.shape.sequence_length))
         return _LANGUAGE_BATCH.get(self.kind)
 
     def with_absolute_folder(self) -> "ModelDescription":
@@ -148,6 +162,8 @@ class ModelDescription:
         return other in (completed, completed.with_absolute_folder())
 
     def __str__(self) -> str:
+        if self.shape:
+            return str(self.shape)
         if self.kind == "object":
             return f"{PYTHON_OBJECT_PREFIX}{self.name}"
         if self.kind == "hf":
@@ -158,7 +174,7 @@ class ModelDescription:
 
 def _unknown_model_message(name: str) -> str:
     """Return the error message for a `--model` value that is neither built in nor of the form module:function."""
-    built_in = [*LAYERED, *ARCHITECTURES, "gpt"]
+    built_in = [*LAYERED, *ARCHITECTURES, "gpt", "transformer"]
     # A high cutoff catches typos but not other architectures: resnet18 is not a misspelling of lenet5.
     closest = find_closest_name(name, built_in, cutoff=0.65)
     hint = f" Did you mean '{closest}'?" if closest and not name.endswith(".py") else ""
@@ -176,7 +192,7 @@ def _has_user_module(name: str) -> bool:
     return name in sys.modules or (spec is not None and spec.origin is not None)  # A plain folder has no origin.
 
 
-def _parse_transformer(model: str, text: str, example: str) -> TransformerSizes:
+def _parse_transformer(model: str, text: str, example: str) -> SpecifiedSizes:
     """Parse sizes such as `layers=2,width=64`. Only the sizes that occur in `example` are valid."""
     names, sizes = re.findall(r"(\w+)=\d+", example), dict[str, int]()
     for entry in text.split(",") if text else ():
@@ -189,7 +205,7 @@ def _parse_transformer(model: str, text: str, example: str) -> TransformerSizes:
         sizes[name] = int(size)
     if sizes.get("context") == 1:
         raise UsageError(f"{flag('model')} {model} leaves no next token to predict. Use a context of 2 or more.")
-    return TransformerSizes(**sizes)
+    return SpecifiedSizes(**sizes)
 
 
 def _parse_network(model: str, text: str) -> Convolutional:
