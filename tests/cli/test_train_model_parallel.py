@@ -42,7 +42,10 @@ def test_model_parallelism_does_not_change_results_of_asynchronous_strategies(na
         (["--model-parallel", "0"], "--model-parallel must be 1 or more, not 0."),
         (["--parallelism", "pipeline"], "--parallelism pipeline requires model parallelism. Add --model-parallel 2."),
         (["--model-parallel", "2", "--microbatches", "4"], "--microbatches 4 requires pipeline parallelism"),
-        (["--recompute"], "--recompute requires model parallelism. Add --model-parallel 2."),
+        (["--recompute", "--model", "dbn:16-8"], "--recompute does not apply to a DBN"),
+        (["--parallelism", "fsdp", "--model", "dbn:16-8"], "A DBN supports only tensor parallelism"),
+        (["--parallelism", "fsdp", "--strategy", "downpour"], "requires workers that take their steps together"),
+        (["--parallelism", "fsdp", "--microbatches", "2"], "--microbatches 2 requires pipeline parallelism"),
         (
             ["--model-parallel", "2", "--parallelism", "pipeline", "--recompute"],
             "and --microbatches 8, or remove --recompute.",

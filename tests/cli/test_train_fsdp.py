@@ -1,0 +1,77 @@
+"""`anabranch train --parallelism fsdp`: real processes, checkpoints, and resuming on other numbers of processes."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import time
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from anabranch.cli.main import main
+from anabranch.training.run_directory import list_checkpoints
+
+pytestmark = pytest.mark.processes
+
+MODEL = "transformer:layers=2,hidden=64,heads=4,vocabulary=256,sequence_length=64"
+RUN = ["--model", MODEL, "--strategy", "diloco", "--every", "5", "--max-steps", "40", "--batch-size", "8"]
+RUN += ["--workers", "2"]
+FSDP = ["--model-parallel", "2", "--parallelism", "fsdp"]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """A folder with token ids, and the run `whole` that was trained on them without sharding."""
+    folder = tmp_path_factory.mktemp("fsdp")
+    text = " ".join(f"{number} times {number} is {number**2}." for number in range(3000))
+    np.save(folder / "tokens.npy", np.frombuffer(text.encode(), np.uint8).astype(np.uint16))
+    assert main(["train", str(folder / "tokens.npy"), *RUN, "--out", str(folder / "whole")]) == 0
+    return folder
+
+
+def read_weights(run):
+    return torch.cat([x.flatten() for _, x in sorted(load_file(run / "model.safetensors").items())])
+
+
+def check_close(run, folder):
+    expected = read_weights(folder / "whole")
+    assert (read_weights(run) - expected).norm() < 1e-4 * expected.norm()
+    loss, expected_loss = (json.loads((x / "summary.json").read_text())["test_loss"] for x in (run, folder / "whole"))
+    assert loss == pytest.approx(expected_loss, rel=1e-4)
+    assert loss < np.log(256) - 1
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("backend", ["torch", "mpi", "simulated"])
+def test_sharded_run_equals_the_unsharded_one(backend, folder, tmp_path):
+    assert main(["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", backend, "--out", str(tmp_path)]) == 0
+    check_close(tmp_path, folder)
+    stored = sum(file.stat().st_size for file in list_checkpoints(tmp_path / "checkpoints")[-1].iterdir())
+    assert stored < (3 * 2 + 3) * read_weights(tmp_path).nbytes
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_stopped_run_resumes_on_any_number_of_processes(folder, tmp_path):
+    start = ["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", "torch", "--eval-every", "3"]
+    stopped = tmp_path / "stopped"
+    command = [sys.executable, "-m", "anabranch", *start, "--checkpoint-seconds", "0", "--out", stopped]
+    with subprocess.Popen(command) as process:
+        while process.poll() is None and not list_checkpoints(stopped / "checkpoints"):
+            time.sleep(0.01)
+        process.send_signal(signal.SIGTERM)
+    assert process.returncode == 128 + signal.SIGTERM
+    for name, options in {
+        "same": [],
+        "one": ["--model-parallel", "1"],
+        "three": ["--model-parallel", "3"],
+        "simulated": ["--backend", "simulated"],
+    }.items():
+        shutil.copytree(stopped, tmp_path / name)
+        assert main(["train", "--resume", str(tmp_path / name), *options]) == 0
+        check_close(tmp_path / name, folder)
+    assert main([*start, "--out", str(tmp_path / "uninterrupted")]) == 0
+    assert torch.equal(read_weights(tmp_path / "same"), read_weights(tmp_path / "uninterrupted"))

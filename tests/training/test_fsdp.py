@@ -1,0 +1,85 @@
+"""`--parallelism fsdp` trains as an unsharded run does, and says what it cannot do."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from fsdp_ranks import list_cases
+from torch_ranks import run_torch
+from tokenizers import Tokenizer, models
+
+pytestmark = pytest.mark.processes
+
+SCRIPT = Path(__file__).with_name("fsdp_ranks.py")
+CASES = list(list_cases(Path()))
+ON_THREE = ["allreduce", "padding and accumulation", "a batch of one", "clipping and a penalty", "transformer", "llama"]
+ERRORS = {
+    "blocks in another order": "ran different blocks of the model",
+    "scalar": "has a parameter without dimensions",
+    "powersgd": "powersgd",
+    "demo": "demo",
+    "downpour": "requires workers that take their steps together",
+    "divergence": "To fix this",
+    "encoder": "is not a causal language model",
+}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("fsdp")
+    text = "a stream leaves the river and joins it again. " * 40
+    (folder / "book.txt").write_text(text)
+    letters = {letter: number for number, letter in enumerate(sorted(set(text)))}
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.BPE(letters, [])))
+    sizes = {"vocab_size": 23, "hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+    sizes |= {"max_position_embeddings": 12, "bos_token_id": 0, "eos_token_id": 0}
+    no_dropout = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
+    torch.manual_seed(0)
+    for name, model in {
+        "llama": transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes, intermediate_size=9)).bfloat16(),
+        "gpt2": transformers.GPT2Model(transformers.GPT2Config(**sizes, **no_dropout)),  # stored without the prefix
+        "bert": transformers.BertForMaskedLM(transformers.BertConfig(**sizes, intermediate_size=9)),
+    }.items():
+        model.save_pretrained(folder / name, max_shard_size="4KB")
+        tokenizer.save_pretrained(folder / name)
+    return folder
+
+
+def launch(folder, ranks, parts, names):
+    process = run_torch(ranks, [str(SCRIPT), str(folder), str(parts), *names], folder, seconds=280)
+    assert process.returncode == 0, process.stderr
+    return [json.loads((folder / f"{parts}-{rank}.json").read_text()) for rank in range(ranks)]
+
+
+@pytest.fixture(scope="module")
+def two_by_two(folder):
+    return launch(folder, 4, 2, [*CASES, *ERRORS])
+
+
+@pytest.fixture(scope="module")
+def one_by_three(folder):
+    return launch(folder, 3, 3, ON_THREE)
+
+
+def check_equal(name, difference):
+    assert isinstance(difference, float), difference
+    assert difference < (1e-5 if name in ("llama", "gpt2") else 1e-9)  # transformers computes the loss in float32
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_two_sharded_workers_equal_unsharded_ones(two_by_two, name):
+    check_equal(name, two_by_two[0][name])
+
+
+@pytest.mark.parametrize("name", ON_THREE)
+def test_three_shards_in_the_users_process_group_equal_one_process(one_by_three, name):
+    check_equal(name, one_by_three[0][name])
+
+
+@pytest.mark.parametrize("name", ERRORS)
+def test_every_rank_gets_a_clear_error(two_by_two, name):
+    for results in two_by_two:
+        assert ERRORS[name] in results[name]
+        assert "Traceback" not in results[name]
