@@ -4,7 +4,7 @@ Everything that is not a tensor is stored as the bytes of a JSON text.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -143,6 +143,34 @@ def decode_state(tensors: Mapping[str, Tensor]) -> Any:
         return value
 
     return decode(_from_tensor(tensors[_STRUCTURE_KEY]))
+
+
+def locate_state_tensors(state: Mapping[str, Tensor]) -> dict[tuple[int, str], str]:
+    """Find the per-parameter tensors in the saved `state` of a user's optimizers, without reading them.
+
+    Return their names in `state`, by the parameter's index in the flat weights and the optimizer's name for the tensor.
+    """
+
+    def walk(value: Any, path: str) -> Iterator[tuple[str, str]]:
+        match value:
+            case {"tensor": name}:
+                yield path, name
+            case {"dict": items}:
+                for key, item in items:
+                    yield from walk(item, f"{path}.{key}" if path else str(key))
+            case {"sparse": items} | {"tuple": items} | [*items]:
+                for number, item in enumerate(items):
+                    yield from walk(item, f"{path}.{number}")
+
+    places, groups = {}, iter(_from_tensor(state[SETTINGS_KEY])["groups"])
+    for optimizer in _from_tensor(state[_STRUCTURE_KEY]):
+        saved, indices = dict(optimizer["dict"]), {}
+        for group in saved["param_groups"]:
+            indices |= dict(zip(dict(group["dict"])["params"], next(groups)["params"], strict=True))
+        for number, entries in saved["state"]["dict"]:
+            if (index := indices.get(number)) is not None:
+                places |= {(index, path): name for path, name in walk(entries, "")}
+    return places
 
 
 def _to_tensor(content: object) -> Tensor:

@@ -125,6 +125,7 @@ class RunJournal(NullJournal):
         self._staleness: float | None = None
         self._warned, self.meter = False, WorkMeter()
         self._max_steps: int | None = None
+        self._is_periodic = False  # whether the next checkpoint is written because the interval has passed
         self._began = time.monotonic()
 
     def _create_callbacks(self) -> list[Callback]:
@@ -244,6 +245,8 @@ class RunJournal(NullJournal):
             staleness=None if self._staleness is None else round(self._staleness, 6),
             workers=self._throughput,
         )
+        if self._user_hooks and self._checkpoints.is_due():
+            self._checkpoints.wait_locally()  # The next checkpoint would wait anyway, and a callback may read this one.
         for evaluator in self._evaluators:
             began = time.monotonic()
             epoch = evaluator.evaluate(epoch)
@@ -263,6 +266,7 @@ class RunJournal(NullJournal):
         return bool(stoppers)
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
+        self._is_periodic = False  # An asynchronous strategy has ended, so its last checkpoint follows.
         if "traffic" in self._running and not traffic["examples"]["computed"]:
             return  # The task had ended before the run was resumed, and its traffic was recorded then.
         self._running["traffic"] = traffic
@@ -270,6 +274,7 @@ class RunJournal(NullJournal):
             callback.on_traffic(self._running["task"], traffic)
 
     def end(self) -> None:
+        self._checkpoints.finish()
         self.finished.append(self._running)
         self._running = {}
         for callback in self._callbacks:
@@ -288,14 +293,18 @@ class RunJournal(NullJournal):
             task["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """Call `on_train_end` on the callbacks that were created for this rank alone.
+        """Wait for this rank's checkpoint files, and call `on_train_end` on the callbacks that it alone has.
 
         Callbacks that all ranks share are not ended here, because they may outlive this rank.
         """
-        end_callbacks(self._local_callbacks)
+        try:
+            self._checkpoints.close()
+        finally:
+            end_callbacks(self._local_callbacks)
 
     def checkpoint_due(self) -> bool:
-        return self._is_leader and self._checkpoints.is_due()
+        self._is_periodic = self._is_leader and self._checkpoints.is_due()
+        return self._is_periodic or self._checkpoints.has_failed()  # The next `save` raises the error on all ranks.
 
     def stop_signal(self) -> int:
         return self._stop.signal_number
@@ -329,7 +338,10 @@ class RunJournal(NullJournal):
         progress = Progress(
             running, list(state.errors), state.steps, self.finished, recorded.length, recorded.sha256, world
         )
-        self._checkpoints.save(progress, state, get_untimed(comm))
+        # Only the leader knows why the checkpoint is written. Training may stop after any other than a periodic one.
+        wait = state.ended or bool(self._stop.signal_number) or (self._is_leader and not self._is_periodic)
+        self._is_periodic = False
+        self._checkpoints.save(progress, state, get_untimed(comm), wait=wait)
 
     def failover_state(self) -> dict[str, Any]:
         return {"running": self._running, "recorded": self._recorder.state() if self._recorder else None}

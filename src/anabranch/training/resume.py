@@ -14,7 +14,12 @@ from typing import Any, TypeVar
 from anabranch.data import SOURCES, Rules
 from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, flag
-from anabranch.training.checkpoint import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint, set_aside_damaged
+from anabranch.training.checkpoint_format import (
+    TIME_LIMIT,
+    find_time_limited_checkpoint,
+    reopen_checkpoint,
+    set_aside_damaged,
+)
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import expand_custom_options
@@ -122,6 +127,8 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
     config = stored.with_options(
         **{name: requested[name] for name, terms in OPTION_DECLARATIONS.items() if terms.resumable}
     )
+    if config["split"] == 1 and config["cut"] == stored["cut"] == "fsdp":  # it would be rejected as having no effect
+        config = config.with_options(cut=Config()["cut"])
     return config.with_options(
         **{name: requested[name] for name in _DATA_PATHS}, steps=stored.training.steps, out=str(directory.path)
     )

@@ -4,7 +4,7 @@
     environment.json     versions, machine and commit
     data.json            fingerprint and preprocessing of the data
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
-    checkpoints/000007/  the newest checkpoints (see `checkpoint.py`)
+    checkpoints/000007/  the newest checkpoints (see `checkpoint_format.py`)
     frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _RESTORE = "Restore it from a backup, or delete it to continue without its contents."
 _STEP_PREFIX = '{"kind": "step"'
-_CHECKPOINT_PART = r"(state\.json|(model|rank-\d+)\.safetensors)"
+_CHECKPOINT_PART = r"(state\.json|(model|rank-\d+)\.safetensors|rank-\d+\.json)"
 _CHECKPOINT_FILE = (
     rf"checkpoints/(\d{{6,}}(\.damaged)?|\.\d{{6,}}\.partial)/({_CHECKPOINT_PART}|\.{_CHECKPOINT_PART}\.partial)"
 )

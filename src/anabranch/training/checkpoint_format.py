@@ -1,0 +1,219 @@
+"""The files of a checkpoint, which is published atomically by a rename and verified by checksums when it is read.
+
+    checkpoints/000007/state.json            progress, checksums, and where each tensor is
+                       model.safetensors     the model on rank 0, without the frozen parameters that have not changed
+                       rank-0.safetensors    each rank's task state: weights, momentum, Markov chains, …
+                       rank-1.safetensors
+
+`state.json` has these entries:
+
+    format     1: between epochs. 2: within an epoch. 3 adds "omitted". 4 adds "replicated" and "sharding".
+    ranks      Number of workers that saved their state.
+    files      SHA-256 of each file.
+    progress   See `Progress`.
+    omitted    Hashes of the frozen parameters that the model file leaves out, by name.
+    replicated For each rank's file, the tensors that it leaves out because worker 0 has stored the same values.
+    sharding   Only if FSDP shards the workers: the number of "parts" of a worker and, for each trained parameter, its
+               "shape" and the "offsets" of the parts' rows. Part p of worker w writes the file of rank w * parts + p.
+               The model file then has no parameters.
+"""
+
+import hashlib
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from anabranch.comm.costs import Account
+from anabranch.errors import CheckpointError
+from anabranch.training.run_directory import list_checkpoints
+from anabranch.utils.files import storage_error, write_json
+from anabranch.utils.notices import notice
+from anabranch.utils.platforms import rename, sync_folder
+
+CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
+FORMAT = 4
+MODEL_FILE = "model.safetensors"
+TIME_LIMIT = "ended_by_time_limit"
+"""Key in the summary of a task that ended early. Its value is whether the time limit was the only cause."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """The progress of a run, as stored in a checkpoint's `state.json`.
+
+    Attributes:
+        running: Summary of the current task: "task" (its name), "epochs", "error", "examples" and "seconds". It also
+            has "ended" if a monitor stopped the task, and "position" for a mid-epoch checkpoint.
+        errors: Monitored error after each epoch of the current task.
+        steps: Number of updates that rank 0 has made in the current task.
+        finished: Summaries of the finished tasks, in order.
+        recorded_bytes: Length of `steps.jsonl` in bytes.
+        recorded_sha256: SHA-256 of those bytes.
+        world: Each rank's virtual time breakdown (`Account`) on a simulated cluster, otherwise None.
+    """
+
+    running: dict[str, Any]
+    errors: list[float]
+    steps: int
+    finished: list[dict[str, Any]]
+    recorded_bytes: int
+    recorded_sha256: str
+    world: list[list[float]] | None = None
+
+
+def get_rank_file(rank: int) -> str:
+    """Return the name of the file that holds the task state of `rank`."""
+    return f"rank-{rank}.safetensors"
+
+
+def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
+    """Complete the directory `partial` with the `content` of `state.json`, rename it, and delete older checkpoints."""
+    write_json(partial / "state.json", content)
+    try:
+        shutil.rmtree(final, ignore_errors=True)
+        rename(partial, final)
+        sync_folder(final.parent)
+        outdated = list_checkpoints(final.parent)[:-CHECKPOINTS_KEPT]
+        # A run that is resumed with a higher time limit continues from the first task that the limit ended.
+        time_limited = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
+        for old in outdated:
+            if old != time_limited:
+                shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
+    except OSError as error:
+        raise storage_error(final, error) from error
+
+
+def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
+    """Find the checkpoint at which the run's time limit first stopped training, or return None.
+
+    Damaged checkpoints are skipped. `limit` is the run's time limit in seconds.
+    """
+    for checkpoint in list_checkpoints(folder):
+        progress = _read_progress(checkpoint)
+        task = progress["running"]
+        if task.get("ended"):
+            # Older checkpoints do not record the cause, so check again whether another epoch would exceed the limit.
+            task_limit = limit / (len(progress["finished"]) + 1)
+            exceeds_limit = task["seconds"] * (task["epochs"] + 1) > task_limit * task["epochs"]
+            if task.get(TIME_LIMIT, exceeds_limit) and not _find_damage(checkpoint):
+                return checkpoint
+    return None
+
+
+def reopen_checkpoint(checkpoint: Path) -> None:
+    """Roll a run back to `checkpoint`, so that resuming continues training from there.
+
+    This deletes all later checkpoints and clears the "ended" flag of the checkpoint's task.
+    """
+    for later in reversed(list_checkpoints(checkpoint.parent)):
+        if int(later.name) > int(checkpoint.name):
+            try:
+                shutil.rmtree(later)
+            except OSError as error:
+                raise storage_error(later, error) from error
+    content = read_state(checkpoint)
+    task = content["progress"]["running"]
+    del task["ended"]
+    task.pop(TIME_LIMIT, None)
+    write_json(checkpoint / "state.json", content)
+
+
+def _read_progress(checkpoint: Path) -> dict[str, Any]:
+    try:
+        return dict(read_state(checkpoint)["progress"])
+    except CheckpointError:
+        return {"running": {}}
+
+
+def set_aside_damaged(folder: Path) -> None:
+    """Rename a damaged newest checkpoint to `*.damaged`, so that the run resumes from the previous one.
+
+    This logs a warning. Nothing is renamed unless the previous checkpoint is intact. Call this before any rank loads a
+    checkpoint.
+    """
+    checkpoints = list_checkpoints(folder)[-CHECKPOINTS_KEPT:]
+    if (
+        len(checkpoints) == CHECKPOINTS_KEPT
+        and (damage := _find_damage(checkpoints[-1]))
+        and not _find_damage(checkpoints[0])
+    ):
+        renamed = checkpoints[-1].with_suffix(".damaged")
+        try:
+            shutil.rmtree(renamed, ignore_errors=True)
+            rename(checkpoints[-1], renamed)
+        except OSError as error:
+            raise storage_error(renamed, error) from error
+        notice(f"Checkpoint {checkpoints[-1]} is damaged ({damage}). Resuming from checkpoint {checkpoints[0].name}.")
+
+
+def _find_damage(checkpoint: Path) -> str:
+    try:
+        content = read_state(checkpoint)
+        for name in content["files"]:
+            verify(checkpoint, name, content)
+    except _DamagedCheckpointError as error:
+        return error.reason
+    return ""
+
+
+def load_virtual_times(folder: Path) -> list[Account]:
+    """Load each simulated rank's breakdown of elapsed time from the newest checkpoint in `folder`.
+
+    Return [] if there is no checkpoint, or if it has no simulated times.
+    """
+    checkpoints = list_checkpoints(folder)
+    accounts = read_state(checkpoints[-1])["progress"].get("world") if checkpoints else None
+    return [Account(*account) for account in accounts or []]
+
+
+def get_newest_number(folder: Path) -> int:
+    """Return the number of the newest complete checkpoint in `folder`, or 0 if there is none."""
+    return max((int(path.name) for path in list_checkpoints(folder)), default=0)
+
+
+def compute_checksum(path: Path) -> str:
+    """Return the SHA-256 hash of a file."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def read_state(folder: Path) -> dict[str, Any]:
+    """Return the content of the `state.json` of the checkpoint in `folder`."""
+    path = folder / "state.json"
+    try:
+        content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+        if content["format"] not in range(1, FORMAT + 1):
+            raise CheckpointError(
+                f"Checkpoint {folder} has format {content['format']}, but this version reads only formats 1 to "
+                f"{FORMAT}. Resume with the version of Anabranch that wrote it."
+            )
+        Progress(**content["progress"])
+        dict(content["files"]), int(content["ranks"]), dict(content.get("omitted", {}))
+        if content["format"] >= 4:
+            dict(content["replicated"])
+        if sharding := content.get("sharding"):
+            for parameter in dict(sharding["parameters"]).values():
+                list(parameter["shape"]), int(parameter["offsets"][sharding["parts"]])
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise _DamagedCheckpointError(folder, "state.json cannot be read") from error
+    return content
+
+
+def verify(folder: Path, name: str, content: dict[str, Any]) -> None:
+    """Raise `CheckpointError` unless the file `name` has the checksum in the `content` of `state.json`."""
+    try:
+        checksum = compute_checksum(folder / name)
+    except OSError as error:
+        raise _DamagedCheckpointError(folder, f"{name} cannot be read") from error
+    if checksum != content["files"].get(name):
+        raise _DamagedCheckpointError(folder, f"{name} does not match its checksum")
+
+
+class _DamagedCheckpointError(CheckpointError):
+    def __init__(self, folder: Path, reason: str) -> None:
+        super().__init__(
+            f"Checkpoint {folder} is damaged ({reason}). Delete that directory to resume from the previous checkpoint."
+        )
+        self.reason = reason
