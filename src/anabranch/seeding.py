@@ -120,3 +120,15 @@ def _numpy_holds_deviate() -> bool:
         return bool(legacy.get_state(legacy=False)["has_gauss"])
     finally:
         legacy._bit_generator = bits
+
+
+def derive_item_seeds(start: int | np.ndarray[Any, Any], rows: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """Derive a random seed for each dataset index in `rows` from the base seed `start`.
+
+    This uses vectorized SplitMix64 (Steele, Lea & Flood 2014), because every epoch needs thousands of seeds. `start`
+    may also be a uint64 array [n], which broadcasts against `rows` [k, 1].
+    """
+    z = np.asarray(start, np.uint64) + rows.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # modulo 2^64
+    z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return np.asarray(z ^ (z >> np.uint64(31)))

@@ -6,6 +6,7 @@ values, binarization and target scaling. A run that uses none of these writes fo
 Format 4 adds the dtype and shape of ids, and only runs on ids write it. Format 5 adds the column types of
 a table, an encoding that includes the scaling, and the logarithm of targets. Only runs that use one of these write it.
 Format 6 adds how a language model's text was read. Only runs that convert their file or add start tokens write it.
+Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids write it.
 """
 
 import json
@@ -25,7 +26,7 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 6, 5, 4, 3, 2
+FORMAT, _TEXT_FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 7, 6, 5, 4, 3, 2
 
 
 @dataclass(frozen=True)
@@ -35,10 +36,21 @@ class TextReading:
     Attributes:
         converted: Whether JSON and UTF-16 files are converted to their text, instead of being taken as they are.
         start_tokens: Tokens at the start of each window.
+        token_files: Whether `.bin` files hold token ids, instead of text.
     """
 
     converted: bool = False
     start_tokens: tuple[int, ...] = ()
+    token_files: bool = False
+
+    def as_json(self) -> dict[str, Any]:
+        """Return a JSON-serializable dict, which has the keys of format 6 unless the run reads token ids."""
+        return {name: value for name, value in asdict(self).items() if value or name != "token_files"}
+
+    @classmethod
+    def from_json(cls, content: dict[str, Any]) -> "TextReading":
+        """Restore the reading from the dict that `as_json` returned."""
+        return cls(content["converted"], tuple(map(int, content["start_tokens"])), content.get("token_files", False))
 
 
 @dataclass(frozen=True, eq=False)
@@ -103,7 +115,7 @@ class Preparation:
         optional |= {"targets": self.targets.as_json()} if self.targets else {}
         optional |= {"shape": list(self.shape)} if self.shape else {}
         optional |= {"table": self.table.as_json()} if self.table else {}
-        optional |= {"text": asdict(self.text)} if self.text else {}
+        optional |= {"text": self.text.as_json()} if self.text else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -127,8 +139,7 @@ class Preparation:
         metadata = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
         scaling, shape = Scaling.from_json(content["scaling"]), tuple(content.get("shape", ())) or None
         table = TableSchema.from_json(content["table"]) if "table" in content else None
-        stored = content.get("text")
-        text = TextReading(stored["converted"], tuple(map(int, stored["start_tokens"]))) if stored else None
+        text = TextReading.from_json(content["text"]) if content.get("text") else None
         return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
 
 
@@ -178,7 +189,7 @@ class DataRecord:
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
         if preparation.text:
-            return FORMAT
+            return FORMAT if preparation.text.token_files else _TEXT_FORMAT
         if preparation.table or isinstance(preparation.targets, LogScaling):
             return _TYPED_FORMAT
         if preparation.scaling.ids:
@@ -199,7 +210,7 @@ class DataRecord:
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
             return cls(Fingerprint.from_json(text))
-        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, FORMAT):
+        if content["format"] not in range(_PLAIN_FORMAT, FORMAT + 1):
             raise ValueError(f"The run's data.json has format {content['format']}, which requires a newer release")
         try:
             sketch = Fingerprint.from_json(json.dumps(content["sketch"]))

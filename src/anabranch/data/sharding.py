@@ -14,20 +14,104 @@ Shards are the same in every epoch, so the layer outputs of a deep belief networ
 """
 
 import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
+from itertools import chain
+from typing import Any, overload
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError, flag
-from anabranch.seeding import generator, numpy_generator
+from anabranch.seeding import derive_item_seeds, derive_seed, generator, numpy_generator
 
 # Separate RNG streams keep these permutations independent of other uses of the same seed.
 _SHARD_STREAM = int.from_bytes(b"shard")
 _EPOCH_STREAM = int.from_bytes(b"epoch")
 _DRAW_STREAM = int.from_bytes(b"draw")
+
+_ROUNDS = 6  # of the Feistel network
+
+BLOCK_STEPS = 256  # Batches whose indices are prepared together. An epoch can have millions.
+MAX_STORED_ORDER = 1 << 20
+"""The number of windows of token ids above which their order is computed, instead of being drawn and stored."""
+
+
+@dataclass(frozen=True)
+class ComputedIndices:
+    """A stand-in for an int64 tensor [length], whose values `lookup` computes from a tensor of positions."""
+
+    length: int
+    lookup: Callable[[Tensor], Tensor]
+
+    def __len__(self) -> int:
+        return self.length
+
+    @overload
+    def __getitem__(self, positions: Tensor) -> Tensor: ...
+
+    @overload
+    def __getitem__(self, positions: slice) -> "ComputedIndices": ...
+
+    def __getitem__(self, positions: Tensor | slice) -> "Tensor | ComputedIndices":
+        if isinstance(positions, Tensor):
+            return self.lookup(positions)
+        span = range(self.length)[positions]
+        return ComputedIndices(len(span), lambda index: self.lookup(span.start + span.step * index))
+
+
+Indices = Tensor | ComputedIndices
+
+
+def compute_permutation(n: int, seed: int) -> ComputedIndices:
+    """Return a pseudorandom permutation of 0..n-1 that takes no memory.
+
+    A Feistel network permutes the numbers below a power of 4. It is applied again until the result is below `n`
+    (cycle walking; Black & Rogaway 2002).
+    """
+    bits = np.uint64(((n - 1).bit_length() + 1) // 2)
+    mask = (np.uint64(1) << bits) - np.uint64(1)
+    keys = [derive_seed(seed, number) for number in range(_ROUNDS)]
+
+    def lookup(positions: Tensor) -> Tensor:
+        values = positions.numpy().astype(np.uint64)
+        pending = np.ones(values.shape, bool)
+        while pending.any():
+            left, right = values[pending] >> bits, values[pending] & mask
+            for key in keys:
+                left, right = right, left ^ (derive_item_seeds(key, right) & mask)
+            values[pending] = (left << bits) | right
+            pending = values >= n
+        return torch.from_numpy(values.astype(np.int64))
+
+    return ComputedIndices(n, lookup)
+
+
+def concatenate(parts: Sequence[Indices]) -> Indices:
+    """Join sequences of indices, as `torch.cat` does."""
+    if len(stored := [part for part in parts if isinstance(part, Tensor)]) == len(parts):
+        return torch.cat(stored)
+
+    def lookup(positions: Tensor) -> Tensor:
+        values, first = torch.empty_like(positions), 0
+        for part in parts:
+            inside = (positions >= first) & (positions < first + len(part))
+            values[inside] = part[positions[inside] - first]
+            first += len(part)
+        return values
+
+    return ComputedIndices(sum(map(len, parts)), lookup)
+
+
+def iter_blocks(members: Indices, order: Indices, steps: int, start: int, block: int) -> Iterator[Sequence[Tensor]]:
+    """Yield the batches `members[order].tensor_split(steps)[start:]`, in blocks of `block` batches."""
+    size, larger = divmod(len(order), steps)
+    for first in range(start, steps, block):
+        sizes = [size + (step < larger) for step in range(first, min(first + block, steps))]
+        begin = first * size + min(first, larger)
+        yield torch.split(members[order[torch.arange(begin, begin + sum(sizes), device="cpu")]], sizes)
 
 
 def shard(n: int, rank: int, size: int, seed: int) -> Tensor:
@@ -38,10 +122,32 @@ def shard(n: int, rank: int, size: int, seed: int) -> Tensor:
     Raises:
         UsageError: There are more workers than examples, or `rank` is out of range.
     """
+    return _order(n, seed)[_shard_slice(n, rank, size)].clone()
+
+
+def _shard_slice(n: int, rank: int, size: int) -> slice:
     _check_workers(n, size)
     _check_rank(rank, size)
     start = rank * (n // size) + min(rank, n % size)
-    return _order(n, seed)[start : start + shard_length(n, rank, size)].clone()
+    return slice(start, start + shard_length(n, rank, size))
+
+
+def assign_examples(n: int, rank: int, size: int, seed: int, *, computed: bool) -> Indices:
+    """Return `shard(n, rank, size, seed)`, or if `computed`, a shard of another partition that takes no memory."""
+    if not computed:
+        return shard(n, rank, size, seed)
+    return compute_permutation(n, derive_seed(_SHARD_STREAM, seed))[_shard_slice(n, rank, size)]
+
+
+def shuffle_shard(length: int, epoch: int, rank: int, seed: int, *, computed: bool = False) -> Indices:
+    """Return the order in which `rank` visits the `length` positions of its shard in `epoch`."""
+    if computed:
+        return compute_permutation(length, derive_seed(_EPOCH_STREAM, seed, epoch, rank))
+    return _draw_epoch_order(length, epoch, rank, seed)
+
+
+def _draw_epoch_order(length: int, epoch: int, rank: int, seed: int) -> Tensor:
+    return torch.randperm(length, generator=generator(_EPOCH_STREAM, seed, epoch, rank))
 
 
 @lru_cache(maxsize=1)
@@ -94,7 +200,7 @@ def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_siz
     """
     steps = steps_per_epoch(n, size, batch_size)
     _check_rank(rank, size)
-    order = torch.randperm(shard_length(n, rank, size), generator=generator(_EPOCH_STREAM, seed, epoch, rank))
+    order = _draw_epoch_order(shard_length(n, rank, size), epoch, rank, seed)
     return list(torch.tensor_split(order, steps))
 
 
@@ -104,8 +210,20 @@ def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int)
     The shard has `length` examples, and each batch has at most `batch_size`.
     Unlike in `epoch_batches`, the number of batches does not depend on the shards of other ranks.
     """
-    order = torch.randperm(length, generator=generator(_EPOCH_STREAM, seed, epoch, rank))
+    order = _draw_epoch_order(length, epoch, rank, seed)
     return list(torch.tensor_split(order, -(-length // batch_size)))
+
+
+def iter_joint_batches(
+    n: int, epoch: int, size: int, seed: int, batch_size: int, start: int = 0, *, computed: bool
+) -> Iterator[Tensor]:
+    """Yield the example indices of each step of `epoch` from number `start`, concatenated over all `size` ranks."""
+    steps, by_rank = steps_per_epoch(n, size, batch_size), []
+    for rank in range(size):
+        members = assign_examples(n, rank, size, seed, computed=computed)
+        order = shuffle_shard(len(members), epoch, rank, seed, computed=computed)
+        by_rank.append(chain.from_iterable(iter_blocks(members, order, steps, start, BLOCK_STEPS)))
+    return map(torch.cat, zip(*by_rank, strict=True))
 
 
 def sample_indices(n: int, fraction: float, number: int, stream: int, seed: int) -> Tensor:

@@ -41,6 +41,11 @@ def iter_row_batches(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) 
     return (rows.take(index, dtype) for index in indices)
 
 
+def has_computed_order(rows: Rows) -> bool:
+    """Return whether `rows` are so many that their random order must be computed instead of stored."""
+    return getattr(rows, "has_computed_order", False)
+
+
 def get_epoch_rows(epoch: int, rows: Rows) -> Rows:
     """Return the dataset `rows` with the random augmentation of `epoch`, or unchanged if it has no augmentation."""
     return rows.in_epoch(epoch) if isinstance(rows, EpochVaryingRows) else rows
@@ -59,6 +64,11 @@ class WrappedRows:
     def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially."""
         return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
+
+    @property
+    def has_computed_order(self) -> bool:
+        """Whether the random order of the examples is computed instead of stored."""
+        return has_computed_order(self.rows)
 
     def in_epoch(self, epoch: int) -> Self:
         """Return the same view of the examples as they appear in `epoch`."""

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
-from anabranch.data.wrapped_rows import get_epoch_rows
+from anabranch.data.wrapped_rows import get_epoch_rows, has_computed_order
 from anabranch.errors import UsageError, flag
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
@@ -49,7 +49,10 @@ class LoadBalancer:
     def batches(self) -> Iterator[Batch]:
         """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed."""
         task, shard = self._task, self._task.shard
-        rows, source = _global_batches(task), get_epoch_rows(task.epoch, shard.whole or shard.source)
+        source = get_epoch_rows(task.epoch, shard.whole or shard.source)
+        rows = sharding.iter_joint_batches(
+            shard.total, task.epoch, shard.size, shard.seed, shard.batch_size, computed=has_computed_order(source)
+        )
         compared = 0
         for number, step in enumerate(rows):
             if number and number & (number - 1) == 0:
@@ -57,7 +60,7 @@ class LoadBalancer:
                 compared = number
             self._step_examples = len(step)
             yield next(shard.read_batches(source, [self._select_local(step)]))
-        if len(rows) > compared:
+        if sharding.steps_per_epoch(shard.total, shard.size, shard.batch_size) > compared:
             self._rebalance()
 
     @contextmanager
@@ -106,17 +109,3 @@ def split_proportionally(parts: Sequence[float], examples: int) -> list[int]:
     for rank in fastest[: examples - sum(counts)]:
         counts[rank] += 1
     return counts
-
-
-def _global_batches(task: Task) -> list[Tensor]:
-    """Return the example indices of each step in the current epoch, concatenated over all ranks."""
-    shard = task.shard
-    size, seed, epoch = shard.size, shard.seed, task.epoch
-    per_rank = [
-        [
-            sharding.shard(shard.total, rank, size, seed)[positions]
-            for positions in sharding.epoch_batches(shard.total, epoch, rank, size, seed, shard.batch_size)
-        ]
-        for rank in range(size)
-    ]
-    return [torch.cat(step) for step in zip(*per_rank, strict=True)]

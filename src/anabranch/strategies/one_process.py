@@ -5,12 +5,11 @@ Stored comparisons name the strategy by its import path, so that path must keep 
 
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
-
-import torch
+from itertools import islice
 
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
-from anabranch.data.wrapped_rows import get_epoch_rows, iter_row_batches
+from anabranch.data.wrapped_rows import get_epoch_rows, has_computed_order, iter_row_batches
 from anabranch.errors import UsageError, flag
 from anabranch.strategies.averaging import Averaging
 from anabranch.strategies.shard import Shard
@@ -53,11 +52,9 @@ class _MergedShards(Shard):
     workers: int = 1
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
-        total, size, batch_size = self.total, self.workers, self.batch_size // self.workers
-        by_worker = []
-        for rank in range(size):
-            members = sharding.shard(total, rank, size, self.seed)
-            positions = sharding.epoch_batches(total, epoch, rank, size, self.seed, batch_size)
-            by_worker.append([members[batch] for batch in positions])
-        merged = [torch.cat(step) for step in zip(*by_worker, strict=True)]
-        yield from iter_row_batches(get_epoch_rows(epoch, self.source), merged[start:], self.dtype)
+        size, computed = self.workers, has_computed_order(self.source)
+        merged = sharding.iter_joint_batches(
+            self.total, epoch, size, self.seed, self.batch_size // size, start, computed=computed
+        )
+        while block := list(islice(merged, sharding.BLOCK_STEPS)):
+            yield from iter_row_batches(get_epoch_rows(epoch, self.source), block, self.dtype)

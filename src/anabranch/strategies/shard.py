@@ -11,7 +11,14 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
 from anabranch.data.examples import Rows
-from anabranch.data.wrapped_rows import EpochVaryingRows, get_epoch_rows, iter_row_batches
+from anabranch.data.sharding import Indices, concatenate, iter_blocks
+from anabranch.data.wrapped_rows import (
+    EpochVaryingRows,
+    PrefetchingRows,
+    get_epoch_rows,
+    has_computed_order,
+    iter_row_batches,
+)
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
@@ -26,9 +33,11 @@ def _is_stream(rows: Rows) -> bool:
     return isinstance(rows, EpochVaryingRows) and rows.is_stream
 
 
-def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Tensor:
+def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Indices:
     """Return the indices of the examples assigned to `rank`: a random subset, or every `size`-th one of a stream."""
-    return torch.arange(rank, total, size) if _is_stream(rows) else sharding.shard(total, rank, size, seed)
+    if _is_stream(rows):
+        return torch.arange(rank, total, size)
+    return sharding.assign_examples(total, rank, size, seed, computed=has_computed_order(rows))
 
 
 @with_deprecated_names()
@@ -40,7 +49,8 @@ class Shard:
 
     Attributes:
         source: Data source that holds the examples.
-        members: Indices [n] (int64) of this rank's examples in `source`.
+        members: Indices [n] (int64) of this rank's examples in `source`. For a large file of token ids, an object that
+            computes them when it is indexed with a tensor.
         total: Number of examples over all ranks.
         rank: This rank's index among the workers, or -1 for a parameter server.
         size: Number of workers.
@@ -56,7 +66,7 @@ class Shard:
     """
 
     source: Rows
-    members: Tensor
+    members: Indices
     total: int
     rank: int
     size: int
@@ -87,7 +97,7 @@ class Shard:
             UsageError: There are more workers than examples, or (once batches are read) a batch exceeds a shard.
         """
         workers, number = comm.size - servers, comm.rank - servers
-        members = torch.empty(0, dtype=torch.int64)
+        members: Indices = torch.empty(0, dtype=torch.int64)
         if number >= 0:
             members = _assign_examples(source, len(source), number, workers, seed)
         rank, ordered = max(number, SERVER_RANK), _is_stream(source)
@@ -133,8 +143,8 @@ class Shard:
         original, *others = (
             _assign_examples(self.source, self.total, rank, self.size, self.seed) for rank in (self.rank, *sorted(dead))
         )
-        members = torch.cat([original, *(rows[position :: len(alive)] for rows in others)])
-        members = members.sort().values if self.ordered else members
+        members = concatenate([original, *(rows[position :: len(alive)] for rows in others)])
+        members = members.sort().values if self.ordered and isinstance(members, Tensor) else members
         return replace(
             self, source=self.whole or self.source, members=members, whole=None, adopted=len(members) - len(original)
         )
@@ -155,19 +165,17 @@ class Shard:
 
         An epoch contains each example once. The examples are shuffled, unless the shard is `ordered`.
         """
-        if self.ordered:
-            steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
-            positions = list(torch.tensor_split(torch.arange(len(self)), steps))
-        elif self.largest:
-            (order,) = sharding.pass_batches(len(self), epoch, self.rank, self.seed, len(self))
-            positions = list(torch.tensor_split(order, self.steps))
-        elif self.adopted:
-            positions = sharding.pass_batches(len(self), epoch, self.rank, self.seed, self.batch_size)
-        else:
-            positions = sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size)
-        positions = positions[start:]
-        rows, source = self.members[torch.cat(positions)], get_epoch_rows(epoch, self.source)
-        yield from self.read_batches(source, torch.split(rows, [len(batch) for batch in positions]))
+        steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
+        source, computed = get_epoch_rows(epoch, self.source), has_computed_order(self.source)
+        order: Indices = (
+            torch.arange(len(self))
+            if self.ordered
+            else sharding.shuffle_shard(len(self), epoch, self.rank, self.seed, computed=computed)
+        )
+        # Prefetching stalls between two blocks.
+        block = steps if isinstance(source, PrefetchingRows) and not computed else sharding.BLOCK_STEPS
+        for indices in iter_blocks(self.members, order, steps, start, block):
+            yield from self.read_batches(source, indices)
 
     def read_batches(self, source: Rows, indices: Sequence[Tensor]) -> Iterator[Batch]:
         """Yield the training batch of `source` for each tensor of example indices."""
@@ -222,7 +230,8 @@ class Shard:
     def in_order(self, size: int, dtype: torch.dtype | None = None) -> Iterator[Batch]:
         """Yield all examples of the shard unshuffled, in batches of at most `size`, optionally in another `dtype`."""
         for start in range(0, len(self), size):
-            yield self.source.take(self.members[start : start + size], dtype or self.dtype)
+            positions = torch.arange(start, min(start + size, len(self)), device="cpu")
+            yield self.source.take(self.members[positions], dtype or self.dtype)
 
     adopting = redistribute  # deprecated
     at = with_servers  # deprecated

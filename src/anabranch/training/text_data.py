@@ -1,34 +1,51 @@
-"""The data of a run that trains a named language model: windows of tokens from a file."""
+"""The data of a run that trains a named language model: windows of tokens from a text or from token ids."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
+import numpy as np
 import torch
 
 from anabranch.data import DataRecord, Dataset, Examples, Preparation
-from anabranch.data.formats.plain_text import Tokenizer, make_windows, read_text
+from anabranch.data.formats.catalogue import format_suffix
+from anabranch.data.formats.plain_text import Tokenizer, find_text_file, make_windows, read_text
+from anabranch.data.formats.token_files import (
+    TOKEN_SUFFIXES,
+    TokenFile,
+    check_token_array,
+    holds_text,
+    inspect_token_files,
+    list_names,
+    list_token_files,
+)
+from anabranch.data.lazy.samples import array_of
 from anabranch.data.preparation import TextReading
 from anabranch.data.scaling import affine
 from anabranch.data.sources import report_out_of_memory
+from anabranch.data.tensors import Array
+from anabranch.data.tokens import Corpus, TokenWindows
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.training.config.schema import Config
-from anabranch.training.language import get_context, load_tokenizer
+from anabranch.training.config.schema import DEFAULT_VALIDATION_FRACTION, Config
+from anabranch.training.language import get_context, get_vocabulary, load_tokenizer
 from anabranch.utils.formatting import format_count
+from anabranch.utils.notices import notice
 
 _TABLE_OPTIONS = (
     *("labels", "problem", "ignore", "class_weight", "sample_weight", "deal", "header", "scale"),
     *("binarise", "classes", "augment", "outputs", "categorical", "numeric", "log_target"),
 )
+_HELD_OUT_TOKENS = 1 << 24  # A default fraction of a file of token ids holds out no more than this.
 
 
 def check_text_inputs(data: object, test: object, *, partitioned: bool, others: Mapping[str, object]) -> None:
     """Reject arguments of `fit` that a named language model cannot use. `others` must all be None."""
     for name, source in (("data", data), ("test", "" if test is None else test)):
-        if not isinstance(source, str | os.PathLike):
+        if not isinstance(source, str | os.PathLike | np.ndarray | torch.Tensor):
             raise UsageError(
-                f"A named language model needs the path of a text file as {name}, got {type(source).__name__}. To "
-                "train on other data, pass the model as a module."
+                f"A named language model needs the path of a text file as {name}, or token ids in a file or an array, "
+                f"got {type(source).__name__}. To train on other data, pass the model as a module."
             )
     if unused := ["partitioned"] * partitioned + [name for name, value in others.items() if value is not None]:
         raise UsageError(f"{unused[0]} does not apply to a named language model, which reads one text file. Remove it.")
@@ -37,101 +54,201 @@ def check_text_inputs(data: object, test: object, *, partitioned: bool, others: 
 def get_text_reading(record: DataRecord | None, tokenizer: Tokenizer) -> TextReading:
     """Return how the run whose data `record` describes reads its text, or how a new run does if `record` is None."""
     if record is None:
-        return TextReading(converted=True, start_tokens=tokenizer.find_start_tokens())
+        return TextReading(converted=True, start_tokens=tokenizer.find_start_tokens(), token_files=True)
     return (record.preparation and record.preparation.text) or TextReading()
 
 
 def load_text_data(config: Config, data: object, test: object = None, record: DataRecord | None = None) -> Dataset:
-    """Read the text file at the path `data` for the language model of `config`, and split it.
+    """Read `data` for the language model of `config`, and split it. It is a path, or an array of token ids.
 
-    The file is cut into windows that share no token. The last ones are the test set, unless `test` is the path of
-    another file, and those before them are the validation set. A stored run passes the `record` of its data.
+    The tokens are cut into windows that share none. The last ones are the test set, unless there is a `test` or a
+    folder has files for testing, and those before them are the validation set. A stored run passes the `record` of its
+    data.
     """
     _check_options(config)
     test = config.data.test_data if test is None else test
-    model, options, name = config.model.description, config.data, str(data)
+    model, options, name = config.model.description, config.data, _get_name(data)
     tokenizer, context = load_tokenizer(model), get_context(model)
     reading = get_text_reading(record, tokenizer)
+    if folder := _as_folder(data):
+        data, test_files = list_token_files(folder)
+        if test_files and test is not None:
+            notice(f"Ignoring {list_names(test_files)} in {folder}, because there are other test data.")
+        test = (test_files or None) if test is None else test
     validation_fraction = config.monitored_fraction or options.validation_fraction
     parts = 1 + (test is None) + bool(validation_fraction)
-    files = [read_windows(name, config, tokenizer, reading, parts)]
+    files = [_read(data, name, config, tokenizer, reading, parts)]
     train = files[0].examples
     if options.target and "JSON" not in files[0].source:
-        raise UsageError(f"{flag('target')} names the text field of a JSON file, but {name} is plain text. Remove it.")
+        content = "holds token ids" if files[0].has_ids else "is plain text"
+        raise UsageError(f"{flag('target')} names the text field of a JSON file, but {name} {content}. Remove it.")
     if test is None:
         train, held_out = _split_off_end(train, options.test_fraction, "test_fraction", parts - 1)
     else:
-        files.append(read_windows(str(test), config, tokenizer, reading))
+        files.append(_read(test, _get_name(test), config, tokenizer, reading))
         held_out = files[1].examples
+    has_ids = any(file.has_ids for file in files)
+    if options.token_dtype and not has_ids:
+        raise UsageError(f"{flag('token_dtype')} is for .bin files of token ids, but {name} is text. Remove it.")
     validation = None
     if validation_fraction:
         train, validation = _split_off_end(train, validation_fraction, "validation_fraction", 1)
     if options.subsample is not None:
-        count = max(1, round(options.subsample * len(train)))
-        train = train.subset(torch.arange(count) * len(train) // count)
+        train = _subsample(train, max(1, round(options.subsample * len(train))))
     if validation is not None and not config.monitored_fraction:  # The run is tuned, and must not see the test set.
         held_out, validation = validation, None
     counts = f"{len(train):,} training{f', {len(validation):,} validation' if validation else ''}"
-    left_out, start = sum(file.left_out for file in files), reading.start_tokens
+    left_out, unit = sum(file.left_out for file in files), files[0].unit
+    start = train.corpus.start if isinstance(train, TokenWindows) else reading.start_tokens
     says = (
-        f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} "
-        f"{tokenizer.unit}s"
+        f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
         + "".join(f"; test text from {file.name}" for file in files[1:] if file.source)
-        + (f"; the last {format_count(left_out, tokenizer.unit)} left out" if left_out else "")
+        + (f"; {'' if has_ids else 'the last '}{format_count(left_out, unit)} left out" if left_out else "")
     )
-    scaling = replace(affine(1.0), says=f"{tokenizer.unit}s, not scaled", ids="int64")
-    text = reading if start or any(file.source for file in files) else None
+    held_out, validation = _sample_for_evaluation(held_out), validation and _sample_for_evaluation(validation)
+    for split, windows in (("validation", validation), (config.evaluation_split, held_out)):
+        if isinstance(windows, TokenWindows) and len(windows) < len(windows.span):
+            says += f"; evaluation uses a sample of {len(windows):,} {split} windows"
+    scaling = replace(affine(1.0), says=f"{unit}s, not scaled", ids="int64")
+    text = replace(reading, token_files=has_ids) if reading.start_tokens or any(x.source for x in files) else None
     return Dataset(name, train, held_out, preparation=Preparation(scaling, says=says, text=text), validation=validation)
 
 
 @dataclass(frozen=True)
 class Windows:
-    """The windows of tokens from one file.
+    """The windows of tokens from one file, folder or array.
 
     Attributes:
         examples: The windows.
-        left_out: Number of tokens at the end of the text that fill no window.
+        left_out: Number of tokens that fill no window.
         path: Path of the file.
-        source: How the text was obtained from the file. Empty if it is the file's bytes.
+        source: How the tokens were obtained from the file. Empty if the text is the file's bytes.
+        unit: The word for one token in messages.
     """
 
     examples: Examples
     left_out: int
     path: str
     source: str
+    unit: str = "token"
 
     @property
     def name(self) -> str:
         """The path and the source, for messages."""
         return f"{self.path} ({self.source})" if self.source else self.path
 
+    @property
+    def has_ids(self) -> bool:
+        """Whether the source holds token ids, not text."""
+        return isinstance(self.examples, TokenWindows)
 
-def read_windows(name: str, config: Config, tokenizer: Tokenizer, reading: TextReading, least: int = 1) -> Windows:
-    """Read the text file `name` as `least` or more windows for the language model of `config`."""
-    context, start = get_context(config.model.description), reading.start_tokens
+
+def read_windows(name: str, config: Config, tokenizer: Tokenizer, reading: TextReading) -> Windows:
+    """Read the file or folder `name` as windows on which to evaluate the finished run of `config`."""
+    if not reading.token_files:  # Only a run that read a .bin file as text goes on doing so.
+        reading = replace(reading, token_files=format_suffix(Path(config.data.data)) != ".bin")
+    return _read(name, name, config, tokenizer, reading)
+
+
+def _get_name(source: object) -> str:
+    if isinstance(source, list):
+        return list_names(source)
+    return (
+        str(source) if isinstance(source, str | os.PathLike) else str(getattr(source, "filename", None) or "the data")
+    )
+
+
+def _as_folder(source: object) -> Path | None:
+    if isinstance(source, str | os.PathLike) and os.path.isdir(path := os.path.expanduser(source)):  # noqa: PTH111, PTH112 - these never raise
+        return Path(path)
+    return None
+
+
+def _read(
+    source: object, name: str, config: Config, tokenizer: Tokenizer, reading: TextReading, least: int = 1
+) -> Windows:
+    """Read `source` as `least` or more windows. It is a path, a list of the paths of token files, or an array."""
+    model, start = config.model.description, reading.start_tokens
+    context = get_context(model)
     if (length := context - len(start)) < 1:
         raise UsageError(f"The tokenizer's {len(start)} start tokens fill the context of {context}. Use a longer one.")
-    with report_out_of_memory(name):
-        text = read_text(name, tokenizer, config.data.target, raw=not reading.converted)
-    if (count := len(text.tokens)) < least * length:
-        shorter = count // least + len(start)
+    if parts := _find_token_ids(source, name, config, tokenizer, reading):
+        corpus = Corpus(name, parts, context, start, get_vocabulary(model))
+        windows = Windows(TokenWindows.from_corpus(corpus), corpus.left_out, name, corpus.describe())
+        count = len(corpus) * corpus.length + corpus.left_out
+    else:
+        with report_out_of_memory(name):
+            text = read_text(name, tokenizer, config.data.target, raw=not reading.converted)
+        count = len(text.tokens)
+        windows = Windows(make_windows(text.tokens, context, start), count % length, name, text.source, tokenizer.unit)
+    if len(windows.examples) < least:
+        shorter = min([count // least, *(part.shape[-1] for part in parts)]) + len(start)
         alternative = f", or a model with context={shorter} or less" if shorter > 1 and count >= least > 1 else ""
         purpose = "one window" if least == 1 else f"{least} windows (for training and held-out text)"
         raise DataError(
-            f"{name} has {format_count(count, tokenizer.unit)}, too few for {purpose} of {context:,}. Use a "
+            f"{name} has {format_count(count, windows.unit)}, too few for {purpose} of {context:,}. Use a "
             f"longer text{alternative}."
         )
-    return Windows(make_windows(text.tokens, context, start), count % length, name, text.source)
+    return windows
+
+
+def _find_token_ids(
+    source: object, name: str, config: Config, tokenizer: Tokenizer, reading: TextReading
+) -> Sequence[TokenFile | Array]:
+    """Return the files or the array of token ids in `source`, or nothing if it is to be read as text."""
+    if isinstance(source, np.ndarray | torch.Tensor):
+        array = array_of(source)
+        check_token_array(name, array.dtype, array.shape)
+        return [array.reshape(-1) if 1 in array.shape else array]
+    dtype = config.data.token_dtype
+    if isinstance(source, list):
+        paths = source
+    elif folder := _as_folder(source):
+        training, held_out = list_token_files(folder)
+        if held_out:
+            notice(f"Reading only {list_names(held_out)} in {folder}, since the other files are for training.")
+        paths = held_out or training
+    else:
+        path = find_text_file(name)
+        suffix = format_suffix(path)
+        if suffix not in TOKEN_SUFFIXES or (suffix == ".bin" and not reading.token_files):
+            return []
+        if path.suffix.lower() != suffix:
+            raise UsageError(f"{name} is compressed, but token ids are memory-mapped. Decompress it first.")
+        if suffix == ".bin" and not dtype and tokenizer.unit != "byte" and holds_text(path):
+            notice(f"{name} is read as text, which a sample of it is. If it holds ids, set {flag('token_dtype')}.")
+            return []
+        paths = [path]
+    return inspect_token_files(paths, dtype, get_vocabulary(config.model.description))
 
 
 def _split_off_end(windows: Examples, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:
     """Split off the last `fraction` of `windows`. The first part gets at least `keep` windows, and the second one."""
     if not 0 < fraction < 1:
         raise UsageError(f"{flag(option)} must be above 0 and below 1, got {fraction}.")
-    count = max(keep, len(windows) - max(1, round(fraction * len(windows))))
+    held_out = round(fraction * len(windows))
+    if isinstance(windows, TokenWindows) and fraction == (Config()[option] or DEFAULT_VALIDATION_FRACTION):
+        held_out = min(held_out, _HELD_OUT_TOKENS // windows.width)
+    count = max(keep, len(windows) - max(1, held_out))
+    if isinstance(windows, TokenWindows):
+        return windows.select(windows.span[:count]), windows.select(windows.span[count:])
     first, second = windows.features[:count], windows.features[count:]
     return replace(windows, features=first, labels=first), replace(windows, features=second, labels=second)
+
+
+def _subsample(windows: Examples, count: int) -> Examples:
+    if isinstance(windows, TokenWindows):
+        return windows.select(windows.span, count)
+    return windows.subset(torch.arange(count) * len(windows) // count)
+
+
+def _sample_for_evaluation(windows: Examples) -> Examples:
+    if not isinstance(windows, TokenWindows):
+        return windows
+    sample = windows.sample()
+    sample.take(torch.arange(len(sample)))  # An invalid id must stop the run now, not after training.
+    return sample
 
 
 def _check_options(config: Config) -> None:

@@ -16,12 +16,11 @@ from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.dataset import Dataset, check_channels_first, infer_image_shape
 from anabranch.data.examples import CHUNK_ROWS, Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.lazy.torch_datasets import derive_item_seeds
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory, smooth_noise, warp
-from anabranch.seeding import derive_seed
+from anabranch.seeding import derive_item_seeds, derive_seed
 from anabranch.types import Batch
 from anabranch.utils.cores import set_threads
 

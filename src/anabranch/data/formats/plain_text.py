@@ -136,8 +136,8 @@ def read_text(name: str, tokenizer: Tokenizer, field: str | None = None, *, raw:
     return Text(tokenizer.encode(content, name), ", ".join(sources))
 
 
-def _read_file(name: str) -> tuple[bytes, str]:
-    """Return the decompressed content of the file `name`, and the suffix of its format."""
+def find_text_file(name: str) -> Path:
+    """Return the path of a language model's file `name`, or raise `UsageError` if there is none."""
     try:
         path = Path(name).expanduser()
         if not path.is_file():
@@ -145,6 +145,12 @@ def _read_file(name: str) -> tuple[bytes, str]:
             raise UsageError(f"A language model needs text, but {name} {problem}. Pass a text file as {flag('data')}.")
     except (OSError, RuntimeError) as error:  # `expanduser` raises RuntimeError for an unknown user.
         raise UsageError(f"Cannot read {name} ({error}). Pass a readable text file.") from error
+    return path
+
+
+def _read_file(name: str) -> tuple[bytes, str]:
+    """Return the decompressed content of the file `name`, and the suffix of its format."""
+    path = find_text_file(name)
     if (suffix := format_suffix(path)) in (*_ARCHIVE_SUFFIXES, *FORMATS) and suffix not in TEXT_SUFFIXES:
         remedy = "Decompress it first" if suffix in _ARCHIVE_SUFFIXES else "Save its text as a .txt or .jsonl file"
         raise UsageError(f"A language model needs plain text, but {name} is a {suffix} file. {remedy}.")
@@ -162,7 +168,7 @@ def make_windows(tokens: Tensor, context: int, start: Sequence[int] = ()) -> Exa
     causal language model shifts them.
     """
     length = context - len(start)
-    windows = tokens[: len(tokens) // length * length].view(-1, length)
+    windows = tokens[: len(tokens) // length * length].view(len(tokens) // length, length)
     if start:
         windows = torch.cat([torch.tensor(start).expand(len(windows), -1), windows], 1)
     return Examples(windows, windows, uncounted=True, ids="int64")

@@ -10,7 +10,7 @@ from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.samples import Sample, check_same_structure, merge_samples, sample_of
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
-from anabranch.seeding import derive_seed, private_generators, seed_global_generators
+from anabranch.seeding import derive_item_seeds, derive_seed, private_generators, seed_global_generators
 from anabranch.utils.status import with_progress
 
 _ITEMS_STREAM = int.from_bytes(b"items")
@@ -105,18 +105,6 @@ class ItemSource:
         if self.cache is not None:
             self.cache[row] = item
         return item
-
-
-def derive_item_seeds(start: int | Array, rows: Array) -> Array:
-    """Derive a random seed for each dataset index in `rows` from the base seed `start`.
-
-    This uses vectorized SplitMix64 (Steele, Lea & Flood 2014), because every epoch needs thousands of seeds. `start`
-    may also be a uint64 array [n], which broadcasts against `rows` [k, 1].
-    """
-    z = np.asarray(start, np.uint64) + rows.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # modulo 2^64
-    z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return np.asarray(z ^ (z >> np.uint64(31)))
 
 
 STREAM_SCAN_LENGTH = 1024  # Number of items of a stream that are read before training.

@@ -13,6 +13,7 @@ from anabranch.data import CURRENT_RULES, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.config import Behavior, LogTarget
 from anabranch.data.formats.content import Header
+from anabranch.data.formats.token_files import TokenDtype
 from anabranch.data.labels import Problem
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import Binary
@@ -57,6 +58,7 @@ class DataOptions:
     data: Annotated[str, tyro.conf.arg(metavar="NAME|PATH")] = option("digits", local=True)
     """Dataset to train on, the same as DATA: digits, mnist, coursera-digits, or a path.
     A path can be a table (.csv, …), an array file (.npz, .mat, …), a directory of images, or text for a language model.
+    A language model also takes token ids: a .npy or .bin file, or a directory of them.
     See docs/data.md for all formats."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Column or array that holds the labels: a name, first or last. Default: detected from the names in the file."""
@@ -93,6 +95,9 @@ class DataOptions:
     Alias: --deal."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table starts with a row of column names. Default: detected."""
+    token_dtype: Annotated[TokenDtype | None, tyro.conf.arg(metavar="TYPE")] = None
+    """Integer type of a .bin file of token ids: uint8, uint16, uint32, int32 or int64.
+    Default: taken from its header or index, or else detected in a sample."""
     test_data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = option(None, local=True)
     """File or directory with the test set. A table is read with the column types of the training data."""
     test_fraction: float = 0.2
