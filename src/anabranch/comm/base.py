@@ -12,6 +12,8 @@ A communicator may also have the optional members below. If a member is missing 
     virtual_time    the `VirtualTime` that work is charged to            time is real
     reads_gpus      whether messages and collectives accept GPU tensors  False
     over_parts      function that sums over a replica's model shards     every rank holds a full model
+    row_shard       (index, count) of the rows that it holds under FSDP  the shards are not rows
+    locate_shards   function that places a user's shards in the model    the user has not sharded the model
     split_by_node   function that groups the ranks that share memory     all ranks, or only this rank
     native          whether sums use the library's own allreduce         False
     start_allreduce function that starts a non-blocking allreduce        `allreduce`, which blocks

@@ -13,6 +13,19 @@ from anabranch.errors import UsageError
 from anabranch.utils.copy_on_write import get_address, is_copy_on_write
 
 
+def to_local(tensor: Tensor) -> Tensor:
+    """Return this rank's shard of a DTensor, without copying it. Any other tensor is returned as it is.
+
+    Do not keep the result: FSDP replaces a shard when it pads it.
+    """
+    return getattr(tensor, "_local_tensor", tensor)  # importing `DTensor` takes half a second
+
+
+def is_dtensor(tensor: Tensor) -> bool:
+    """Return whether `tensor` is distributed over a device mesh, as by FSDP2 or tensor parallelism."""
+    return hasattr(tensor, "_local_tensor")
+
+
 @dataclass(frozen=True)
 class Alias:
     """Description of a tensor that shares memory with another, such as a tied weight.
@@ -96,6 +109,8 @@ class FlatParameters:
       `push` updates them from it.
     - Aliases, which share the memory of another parameter and follow that one. Their part of `weights` is ignored.
     - Parameters that were frozen after construction, so that no strategy can move them, whatever momentum it keeps.
+    - All parameters, if any is a DTensor. `weights` then holds a copy of this rank's shards. FSDP gathers from its own
+      padded buffers, so it would not see a shard that had become a view. Reshard the module before `push`.
 
     Args:
         parameters: The parameters, each listed once.
@@ -103,55 +118,63 @@ class FlatParameters:
 
     Attributes:
         weights: The flat tensor [P].
-        parts: Views of `weights`, one in the shape of each parameter.
+        parts: Views of `weights`, one in the shape of each parameter, or of its local shard.
+        is_sharded: Whether any parameter is a DTensor.
         frozen: Indices of the parameters that were frozen after construction, as detected by `pull`.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, master: bool = False) -> None:
         self.parameters = parameters = list(parameters)
         dtype = _flat_dtype(parameters, master=master)
-        self.aliases = find_aliases(parameters)
+        self.is_sharded = any(map(is_dtensor, parameters))
+        aliases = find_aliases([to_local(p) for p in parameters])
+        self.aliases = [] if self.is_sharded else aliases  # those that must be restored after moving a parameter
         self.frozen: set[int] = set()
         self._trainable = [p.requires_grad for p in parameters]
         self._dtypes = [p.dtype for p in parameters]
-        self._aliased = {alias.index for alias in self.aliases}
+        self._aliased = {alias.index for alias in aliases}
         self._copied = self._aliased | {
-            index for index, p in enumerate(parameters) if master and (p.dtype != dtype or not p.is_contiguous())
+            index
+            for index, p in enumerate(parameters)
+            if self.is_sharded or (master and (p.dtype != dtype or not p.is_contiguous()))
         }
         existing = None if self._copied else _shared_storage(parameters)
-        size = sum(p.numel() for p in parameters)
-        self.weights = parameters[0].detach().new_empty(size, dtype=dtype) if existing is None else existing
+        size = sum(to_local(p).numel() for p in parameters)
+        self.weights = to_local(parameters[0]).detach().new_empty(size, dtype=dtype) if existing is None else existing
         self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.
         self._views = [with_own_storage(part) for part in self.parts] if master else self.parts
         self._addresses = [part.data_ptr() for part in self.parts]
         if existing is None:
             for index, (parameter, part) in enumerate(zip(parameters, self.parts, strict=True)):
-                part.copy_(parameter.detach())
+                part.copy_(to_local(parameter).detach())
                 parameter.grad = None
                 if index not in self._copied:
                     parameter.data = self._views[index]  # Freeing the old storage now limits peak memory.
             restore_aliases(parameters, self.aliases)
 
-    def pull(self, *, freeze: bool = True) -> None:
+    def pull(self, *, freeze: bool = True, values: bool = True) -> None:
         """Copy the changes that user code made to the parameters into the flat tensor.
 
         This covers changed values and a replaced `.data`.
 
-        With `freeze`, also detach newly frozen parameters from the flat tensor.
+        With `freeze`, also detach newly frozen parameters from the flat tensor. Without `values`, look only for
+        parameters that were frozen or unfrozen.
         """
         for index, parameter in enumerate(self.parameters):
             if index in self._aliased:
                 continue
             if self._trainable[index] and not parameter.requires_grad and (freeze or index in self.frozen):
                 self._freeze(index)
+            elif not (values or index in self.frozen):
+                continue
             elif index in self._copied or parameter.data_ptr() != self._addresses[index]:
                 self._take_values(index)
 
     def push(self) -> None:
         """Copy values from the flat weight tensor into the parameters that are not views of it."""
         for index in self._copied - self._aliased - self.frozen:
-            self.parameters[index].data.copy_(self.parts[index])
+            to_local(self.parameters[index]).data.copy_(self.parts[index])
 
     def move_to(self, weights: Tensor) -> None:
         """Make `weights`, which must hold the same values, the flat tensor. This does not support `master`."""
@@ -168,6 +191,8 @@ class FlatParameters:
 
         Copying them in that case would free nothing, and raise the peak memory by the size of the model.
         """
+        if self.is_sharded:
+            return
         views = [p for p, address in zip(self.parameters, self._addresses, strict=True) if p.data_ptr() == address]
         if self._views is self.parts or len(views) < len(self.parameters):
             for parameter in views:
@@ -177,6 +202,8 @@ class FlatParameters:
 
     def _freeze(self, index: int) -> None:
         if index not in self.frozen:
+            if self.is_sharded:  # the last updates may not have been pulled
+                self._take_values(index)
             self.frozen.add(index)
             if index not in self._copied:
                 self.parameters[index].data = self.parameters[index].data.clone()
@@ -184,7 +211,7 @@ class FlatParameters:
 
     def _take_values(self, index: int) -> None:
         parameter, part = self.parameters[index], self.parts[index]
-        values = parameter.detach()
+        values = to_local(parameter).detach()
         if (values.shape, values.dtype, values.device) != (part.shape, self._dtypes[index], part.device):
             raise UsageError(
                 f"A parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
@@ -255,9 +282,10 @@ def allocate_flat_parameters(meta_module: nn.Module, allocate: Callable[[int, to
 
 
 def split_into_views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
-    """Split `flat` of shape [P] into consecutive views with the shapes of the parameters in `like`."""
-    parts = torch.split(flat, [p.numel() for p in like])
-    return [part.view(p.shape) for part, p in zip(parts, like, strict=True)]
+    """Split `flat` of shape [P] into consecutive views with the shapes of the local shards of `like`."""
+    shapes = [to_local(p).shape for p in like]
+    parts = torch.split(flat, [shape.numel() for shape in shapes])
+    return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
 
 
 def _shared_storage(parameters: list[nn.Parameter]) -> Tensor | None:

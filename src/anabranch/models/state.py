@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.models import extra_state
-from anabranch.models.flat import FlatParameters
+from anabranch.models.flat import FlatParameters, to_local
 from anabranch.models.frozen import copy_values, find_frozen
 from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
 
@@ -104,7 +104,7 @@ class ModuleState:
     """The buffers, extra state and changing frozen parameters of a module, for checkpoints and syncing ranks.
 
     The state consists of all dense buffers, extra state, and frozen parameters that were either trainable at the start
-    or are changed by the module itself, such as a moving average.
+    or are changed by the module itself, such as a moving average. Of a DTensor, it holds the local shard.
 
     Args:
         module: Module whose state is tracked.
@@ -116,7 +116,7 @@ class ModuleState:
     def __init__(self, module: nn.Module, flats: Sequence[FlatParameters] = (), *, all_frozen: bool = False) -> None:
         self.module, self._flats, self.all_frozen = module, flats, all_frozen
         self._trained = {id(p): p.requires_grad for flat in flats for p in flat.parameters}
-        self._constants = {name: _Baseline(p) for name, p in self._frozen_parameters() if not all_frozen}
+        self._constants = {name: _Baseline(to_local(p)) for name, p in self._frozen_parameters() if not all_frozen}
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the module's state other than its trained weights, by name. Buffers are not copied."""
@@ -124,14 +124,14 @@ class ModuleState:
         for prefix, owner in _owners(self.module):
             for name, buffer in owner._buffers.items():
                 if buffer is not None and is_dense(buffer):
-                    tensors[prefix + name] = buffer
+                    tensors[prefix + name] = to_local(buffer)
                     if name in owner._non_persistent_buffers_set:
                         tensors[prefix + name + _NON_PERSISTENT] = torch.empty(0, device="cpu")
             if _has_extra_state(owner):
                 tensors.update([_as_tensor(prefix + _EXTRA_STATE, owner.get_extra_state())])
         for name, parameter in self._frozen_parameters():
-            if not self._is_constant(name, parameter):
-                tensors[name + (FROZEN if id(parameter) in self._trained else UNTRAINED)] = parameter.detach()
+            if not self._is_constant(name, to_local(parameter)):
+                tensors[name + (FROZEN if id(parameter) in self._trained else UNTRAINED)] = to_local(parameter).detach()
         return tensors
 
     @torch.no_grad()
@@ -153,7 +153,7 @@ class ModuleState:
             flat.pull()  # Detach frozen parameters from the flat tensor before writing to them.
         for name, parameter in parameters.items():
             if (values := tensors.get(name + FROZEN, tensors.get(name + UNTRAINED))) is not None:
-                parameter.copy_(values)
+                to_local(parameter).copy_(values)
                 self._constants.pop(name, None)
 
     @torch.no_grad()
@@ -171,6 +171,7 @@ class ModuleState:
             ):
                 continue
             buffer = dict(owner._buffers.items()).get(attribute)
+            buffer = None if buffer is None else to_local(buffer)
             persistent = name + _NON_PERSISTENT not in tensors and attribute not in owner._non_persistent_buffers_set
             if buffer is None or not is_identical(buffer, tensor):
                 if buffer is not None and not persistent and buffer.numel() > tensor.numel():

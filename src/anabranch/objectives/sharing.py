@@ -12,6 +12,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text
 from anabranch.errors import UsageError
+from anabranch.models.flat import to_local
 from anabranch.models.frozen import compute_digest, find_frozen
 from anabranch.models.state import FROZEN, UNTRAINED, ModuleState
 
@@ -61,7 +62,7 @@ def share_module_tensors(comm: Communicator, module: nn.Module) -> None:
     identical = _find_identical(comm, find_frozen(module))
     for name, parameter in sorted(module.named_parameters()):  # `prune.remove` on one rank changes their order there
         if name not in identical:
-            broadcast_tensors(wrap_for_device(comm, parameter.device), [parameter])
+            broadcast_tensors(wrap_for_device(comm, parameter.device), [to_local(parameter)])
 
 
 def share_state(comm: Communicator, state: ModuleState, examples: int | None = None, *, pool: bool = False) -> None:
@@ -95,7 +96,7 @@ def share_state(comm: Communicator, state: ModuleState, examples: int | None = N
 
 def _find_identical(comm: Communicator, tensors: Mapping[str, Tensor]) -> set[str]:
     """Return the names of the `tensors` that are bitwise identical on all ranks, by comparing hashes. Collective."""
-    local = {name: compute_digest(tensor) for name, tensor in tensors.items()}
+    local = {name: compute_digest(to_local(tensor)) for name, tensor in tensors.items()}
     first = json.loads(broadcast_text(comm, json.dumps(local)))
     if not first:
         return set()

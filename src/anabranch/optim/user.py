@@ -1,7 +1,7 @@
 """Torch optimizers that a user creates, behind the interface of `FlatOptimizer`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
@@ -31,7 +31,7 @@ OptimizerBuilder = Callable[[Rule, Tensor, Shapes | None, NormFunction | None], 
 
 _NAMES_SHOWN = 3
 _ADAMS = (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam)
-_ELEMENT_WISE = (SGD, *_ADAMS, optim.Adagrad, optim.Adadelta, optim.RMSprop)
+_ELEMENT_WISE = (SGD, *_ADAMS, optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD)
 
 
 class TorchOptimizers(FlatOptimizer):
@@ -115,10 +115,28 @@ class TorchOptimizers(FlatOptimizer):
 
     def plan_slices(self, ranks: int, *, skips: bool) -> list[int] | None:  # noqa: ARG002
         """Return the lengths of slices of whole parameters, or None if an optimizer may need to see all parameters."""
-        for each in self._optimizers:
-            if type(each) not in _ELEMENT_WISE or each._optimizer_step_pre_hooks or each._optimizer_step_post_hooks:
-                return None
+        if self.find_not_elementwise():
+            return None
         return divide_weights([shape.numel() for shape in self._shapes], ranks, "between parameters")
+
+    def find_not_elementwise(self) -> str:
+        """Return the name of an optimizer that is not known to update each weight separately, or "" if all are."""
+        for each in self._optimizers:
+            if type(each) not in _ELEMENT_WISE:
+                return type(each).__name__
+            if each._optimizer_step_pre_hooks or each._optimizer_step_post_hooks:
+                return f"{type(each).__name__} with step hooks"
+        return ""
+
+    def locate_state(self) -> list[list[str]]:
+        """Return, for each parameter, the names in `preallocated_state` of the tensors with a value per weight."""
+        has_state = any(each.state for each in self._optimizers)
+        with nullcontext() if has_state else self._trial_step(torch.zeros_like(self._weights)):
+            names = {id(x): name for name, x in self._get_state().items()}
+            return [
+                [names[id(x)] for x in state.get(p, {}).values() if isinstance(x, Tensor) and x.shape == p.shape]
+                for _, p, state in self._iter_states()
+            ]
 
     def _replace_parameters(self, previous: Tensor) -> None:  # noqa: ARG002
         self._parts = self._split(self._weights)

@@ -82,7 +82,9 @@ class Allreduce:
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
         is_plain = self.push == GRADIENTS  # sufficient factors belong to whole matrices
-        exchange = Exchange(content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain)
+        exchange = Exchange(
+            content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain, weight_steps=frozenset()
+        )
         return exchange.with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:

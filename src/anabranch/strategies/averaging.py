@@ -99,7 +99,8 @@ class Averaging:
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
         exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
-        return replace(exchange, client_fraction=self.take_part, local_gradients=True)
+        steps = None if self.proximal else exchange.weight_steps
+        return replace(exchange, client_fraction=self.take_part, local_gradients=True, weight_steps=steps)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and average the updates of all ranks after each round."""

@@ -31,6 +31,7 @@ FIELD_PREFIX = "strategy_"
 """The prefix of the flag of a user's field whose own name is taken by another option."""
 NONE_TEXT = "None"
 """The stored value of an optional field that was set to None. TOML has no null, and None means that it is not set."""
+OUTER_OPTIMIZER = "outer_optimizer"
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"]
 """The ways in which workers take their steps, which determine the default learning rate.
@@ -60,6 +61,9 @@ class Exchange:
             with that property.
         needs_full_model: The name of the strategy or option that would be another algorithm on a part of the weights.
             If there is none and `elementwise` is false, a part is only divided into other blocks or fragments.
+            `OUTER_OPTIMIZER` is rejected only once the optimizer exists, and has turned out not to be element-wise.
+        weight_steps: The steps, modulo `round_length` and from the end of the first round, in which it reads or writes
+            the weights itself. It may also do so at the end of an epoch. None means in any step.
         codec: Name of the compression.
         client_fraction: Fraction of the workers that train in each round.
         synchronous_epochs: Number of epochs of gradient averaging before the first round. None means half of them.
@@ -72,6 +76,7 @@ class Exchange:
     other_intervals: tuple[int, ...] = ()
     elementwise: bool = False
     needs_full_model: str = ""
+    weight_steps: frozenset[int] | None = None
     codec: str = NONE
     client_fraction: float = 1.0
     synchronous_epochs: int | None = 0
@@ -87,11 +92,12 @@ class Exchange:
 
         No codec is exactly element-wise. Even with bf16, the rounding depends on which rank sums a weight's slice.
         """
+        is_known = self.needs_full_model not in ("", OUTER_OPTIMIZER)
         return replace(
             self,
             codec=codec,
             elementwise=self.elementwise and codec == NONE,
-            needs_full_model=self.needs_full_model or (codec if parse_powersgd_rank(codec) else ""),
+            needs_full_model=codec if parse_powersgd_rank(codec) and not is_known else self.needs_full_model,
         )
 
 
@@ -105,7 +111,8 @@ def describe_rounds(every: int | None, codec: str, outer_optimizer: object = Non
         by_allreduce=True,
         round_length=every or "epoch",
         elementwise=outer_optimizer is None,
-        needs_full_model="" if outer_optimizer is None else "outer_optimizer",
+        needs_full_model="" if outer_optimizer is None else OUTER_OPTIMIZER,
+        weight_steps=frozenset({0}),
     ).with_codec(codec)
 
 
@@ -417,7 +424,7 @@ def exchange_of(strategy: Any) -> Exchange:
     intervals = tuple(n for name in names if isinstance(n := getattr(strategy, name, 0), int) and n > 0)
     every = getattr(strategy, "every", 0)
     length: Any = "epoch" if every is None else every if isinstance(every, int) and every > 0 else None
-    return replace(exchange, round_length=length, other_intervals=intervals, elementwise=False)
+    return replace(exchange, round_length=length, other_intervals=intervals, elementwise=False, weight_steps=None)
 
 
 def declaration_of(kind: Any) -> Capabilities | None:

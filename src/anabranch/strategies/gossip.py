@@ -50,7 +50,7 @@ class Gossip:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        return Exchange(content="weights", round_length=self.every, elementwise=True)
+        return Exchange(content="weights", round_length=self.every, elementwise=True, weight_steps=frozenset({0}))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard while exchanging weights with neighbors, and average all ranks at the end."""

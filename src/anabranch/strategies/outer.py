@@ -96,8 +96,11 @@ def make_outer_optimizer(
     """
     if isinstance(outer, Rule):
         return task.optimizer(outer, common, scope="replicated")
-    check_not_model_parallel(comm, "outer_optimizer")
+    if not (getattr(comm, "row_shard", None) or getattr(comm, "locate_shards", None)):
+        check_not_model_parallel(comm, "outer_optimizer")  # the checkpoints of other splits cannot hold its state
     optimizer = TorchOptimizers.over_views(outer, common, shapes or task.objective.shapes())
+    if name := optimizer.find_not_elementwise():
+        check_not_model_parallel(comm, f"the outer_optimizer {name}")
     return task.keep_optimizer(optimizer, scope="replicated")
 
 

@@ -18,7 +18,7 @@ from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.wrapped import find_counted
 from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import Exchange
+from anabranch.strategies.declaration import OUTER_OPTIMIZER, Exchange
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
     FactorSlice,
@@ -205,6 +205,11 @@ def compute_label_weight(objective: Objective, comm: Communicator, batch: Batch)
 
 def check_not_model_parallel(comm: Communicator, feature: str) -> None:
     """Raise `UsageError` if the model is split across ranks, because the named `feature` needs the full model."""
+    if getattr(comm, "locate_shards", None):  # the user has sharded the module, so there is no option to remove
+        raise UsageError(
+            f"The module is sharded, but {feature} needs the full model on each rank: on shards it would be another "
+            "algorithm. Choose another, or use DDP inside each site."
+        )
     if getattr(comm, "over_parts", None):
         raise UsageError(
             f"{flag('split')} cannot be combined with {feature}, which needs the full model on each rank. Remove "
@@ -215,7 +220,7 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
 def check_runs_on_parts(exchange: Exchange, comm: Communicator) -> None:
     """Raise `UsageError` if the model is split across ranks, but the strategy's `exchange` needs the full model."""
     is_unused_codec = comm.size == 1 and exchange.needs_full_model == exchange.codec  # one worker sends nothing
-    if exchange.needs_full_model and not is_unused_codec:
+    if exchange.needs_full_model not in ("", OUTER_OPTIMIZER) and not is_unused_codec:
         check_not_model_parallel(comm, exchange.needs_full_model)
 
 
@@ -268,7 +273,7 @@ class Averager:
             task.keep(f"warm start of {name}", self._gradual.warm, scope="replicated")
         elif overlap and compress == NONE and can_average_in_pair(comm, w):
             self._gradual = PairMean(comm, w)
-        elif comm.size > 1 and (overlap or compress != NONE):
+        elif comm.size > 1 and len(w) and (overlap or compress != NONE):  # an empty shard has no buckets
             self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)

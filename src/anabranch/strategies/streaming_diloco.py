@@ -15,7 +15,8 @@ Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algori
 Deviations: fragments are equal slices of the flat weights rather than strided layers, because small networks have few
 layers. An average takes two messages, each with half of τ, so τ defaults to 2 instead of 1. Both messages are
 compressed, with error feedback. At the end, every fragment that is not in flight takes one more outer step. With
-`outer_optimizer`, fragments consist of whole parameters, and each fragment has its own optimizer.
+`outer_optimizer`, fragments consist of whole parameters, and each fragment has its own optimizer. A sharded model
+has the fragments of the full model, and each rank synchronizes its share of them.
 
 Θ_p, its momentum and the compression residual are needed only during fragment p's turn. With `offload`, they spend the
 other steps in a file.
@@ -33,7 +34,7 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
+from anabranch.strategies.fragments import Fragments, delay_option, fragments_option, locate_blocks
 from anabranch.strategies.outer import (
     check_outer_optimizer,
     make_outer_optimizer,
@@ -44,12 +45,7 @@ from anabranch.strategies.outer import (
     rate_option,
 )
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import (
-    check_not_model_parallel,
-    compress_option,
-    compute_example_weight,
-    weight_option,
-)
+from anabranch.strategies.sending import compress_option, compute_example_weight, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -99,21 +95,24 @@ class StreamingDiLoCo:
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
         exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
-        return replace(exchange, elementwise=False)  # a weight's turn depends on its fragment
+        plan = Fragments.create(self.every, self.fragments, self.delay)
+        steps = {(plan.send_step(p) + wait) % self.every for p in range(plan.count) for wait in (0, plan.delay)}
+        # A weight's turn depends on its fragment, so a part must know its place in the full model.
+        return replace(exchange, elementwise=False, weight_steps=frozenset(steps))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""
-        check_not_model_parallel(comm, "streaming-diloco")
         w, plan = task.objective.weights, Fragments.create(self.every, self.fragments, self.delay)
+        blocks = locate_blocks(comm, shapes := task.objective.shapes() or [w.shape])
         comm.broadcast(w, root=0)
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
         alpha = 0.5 * bool(plan.delay) if self.mixing is None else self.mixing
         weight = compute_example_weight(task, comm) if self.weight_by_examples else 1.0
         if self.outer_optimizer:
-            groups = plan.group_parameters(task.objective.shapes() or [w.shape])
+            groups = plan.group_parameters(shapes, [block.full_shape for block in blocks])
         else:
-            groups = [[w[bounds].shape] for bounds in plan.slices(len(w))]
+            groups = [[torch.Size([size])] for size in plan.count_local(blocks)]
         sizes = [sum(shape.numel() for shape in group) for group in groups]
         views, delta = w.split_with_sizes(sizes), w.new_empty(max(sizes))  # one fragment is pending at a time
         parts = [_Fragment(task, comm, self, p, views[p], delta, group, weight) for p, group in enumerate(groups)]
@@ -174,9 +173,11 @@ class _Fragment:
     ) -> None:
         self._task, self._p, self._weight = task, p, weight
         self._w, self._common, self._delta = w, w.clone(), delta[: len(w)]
-        self._mean = BucketedMean(
-            comm, w, make_codec(options.compress) if comm.size > 1 else None, task.objective.applied
-        )
+        # The shards of a model must communicate in the same steps, so one without a share sends a zero.
+        is_empty_share = not len(w) and hasattr(comm, "over_parts")
+        self._message = w.new_zeros(1) if is_empty_share else self._delta
+        codec = make_codec(options.compress) if comm.size > 1 and not is_empty_share else None
+        self._mean = BucketedMean(comm, self._message, codec, task.objective.applied)
         self._rule = options.outer_optimizer or make_outer_rule(options)
         self._state = [self._common, self._mean.error] if len(self._mean.error) else [self._common]
         self._file = self._open_file() if options.offload else None
@@ -223,7 +224,7 @@ class _Fragment:
     def _start_transfer(self) -> None:
         self.is_pending = self._is_in_flight = True
         self._register_state()
-        self._mean.begin(self._delta)  # 8
+        self._mean.begin(self._message)  # 8
 
     def _register_state(self) -> None:
         """Choose the tensors that checkpoints hold for this fragment's update from now on."""

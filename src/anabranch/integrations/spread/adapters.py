@@ -17,8 +17,8 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.base import Communicator
-from anabranch.integrations.spread.gradients import FlatGradients
-from anabranch.models.flat import FlatParameters
+from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
+from anabranch.models.flat import FlatParameters, is_dtensor, to_local
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
@@ -83,8 +83,8 @@ class UserLoop(Objective):
         return float(self._optimizer.param_groups[0]["lr"])
 
     def shapes(self) -> list[torch.Size]:
-        """Return the shapes of the parameters."""
-        return [p.shape for p in self._flat.parameters]
+        """Return the shapes of the parameters, or of their local shards."""
+        return [part.shape for part in self._flat.parts]
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
         """Return the flat gradient of shape [P] from the user's backward pass, with zeros for unused parameters."""
@@ -126,7 +126,9 @@ class UserLoop(Objective):
     def _set_gradient(self, index: int, values: Tensor) -> None:
         parameter = self._flat.parameters[index]
         local = parameter.grad
-        if local is not None and local.is_sparse:
+        if is_dtensor(parameter):
+            get_local_gradient(parameter).copy_(values)
+        elif local is not None and local.is_sparse:
             parameter.grad = values.to(parameter.dtype).to_sparse(local.sparse_dim())
         elif local is None and index in self._sparse:
             parameter.grad = values.to(parameter.dtype).to_sparse(1)
@@ -175,9 +177,13 @@ class UserLoopTask(Task):
         return -(-self.steps // self._length) if self._loop.finishing else self.steps // self._length
 
     @property
-    def outer_optimizers(self) -> int:
-        """The number of extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
-        return len(self._state.optimizers)
+    def outer_optimizers(self) -> Sequence[FlatOptimizer]:
+        """The extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
+        return self._state.optimizers
+
+    def close(self) -> None:
+        """Drop the strategy's callbacks, whose reference cycles would keep its tensors until a garbage collection."""
+        self._get_evaluation_weights, self._settle = None, lambda: None
 
     def state(self, *, settle: bool = True) -> TaskState:
         """Return the strategy's state, with the same names and shapes at every step."""
@@ -343,26 +349,28 @@ class WeightEditDetector:
     """
 
     def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
-        self._weights = flat.weights
-        starts = accumulate((p.numel() for p in flat.parameters), initial=0)
+        self._flat, device = flat, flat.weights.device
+        starts = accumulate((part.numel() for part in flat.parts), initial=0)
         samples = [
             (start + offset, id(p) in optimized)
-            for start, p in zip(starts, flat.parameters, strict=False)
-            for offset in range(0, p.numel(), p.numel() // _SAMPLES_PER_PARAMETER + 1)
+            for start, p, part in zip(starts, flat.parameters, flat.parts, strict=False)
+            for offset in _select_samples(part)
         ]
-        device = self._weights.device
-        self._indices, self._optimized = (torch.tensor(column, device=device) for column in zip(*samples, strict=True))
+        self._indices = torch.tensor([index for index, _ in samples], dtype=torch.int64, device=device)
+        self._optimized = torch.tensor([is_optimized for _, is_optimized in samples], dtype=torch.bool, device=device)
+        self._addresses: list[int] = []  # of the shards that `_views` look into
+        self._views: list[Tensor] = []
         self._threshold = torch.zeros((), device=device)
         self.announced = self.loaded = False
         self.record_baseline()
 
     def record_baseline(self) -> None:
         """Save a sample of the current weights, against which later edits by the user are detected."""
-        self._sample = self._weights[self._indices]
+        self._sample = self._read_sample()
 
     def record_step(self) -> None:
         """Calibrate edit detection: a weight change far above this optimizer step's will count as a user edit."""
-        self._threshold = _JUMP_FACTOR * (self._change() * self._optimized).max()
+        self._threshold = _JUMP_FACTOR * self._find_largest_change()
 
     def record_exchange(self) -> None:
         """Record the weights after a synchronization, so that its changes are not mistaken for user edits.
@@ -371,7 +379,7 @@ class WeightEditDetector:
 
         The user's weight clipping may undo that update, which must not count as loading weights.
         """
-        self._threshold = self._threshold.maximum(2 * (self._change() * self._optimized).max())
+        self._threshold = self._threshold.maximum(2 * self._find_largest_change())
         self.record_baseline()
 
     def inspect(self, *, any_size: bool = False) -> None:
@@ -379,11 +387,10 @@ class WeightEditDetector:
 
         Only changes above the detection threshold count, unless `any_size` is true.
         """
-        change = self._change()
         if self.announced:
-            self.loaded |= bool(change.any())
+            self.loaded |= bool(self._change().any())
         else:
-            self.loaded |= bool((change * self._optimized).max() > (0 if any_size else self._threshold))
+            self.loaded |= bool(self._find_largest_change() > (0 if any_size else self._threshold))
         self.record_baseline()
 
     def clear(self) -> None:
@@ -405,4 +412,21 @@ class WeightEditDetector:
         self.record_baseline()
 
     def _change(self) -> Tensor:
-        return (self._weights[self._indices] - self._sample).abs()
+        return (self._read_sample() - self._sample).abs()
+
+    def _find_largest_change(self) -> Tensor:
+        change = self._change() * self._optimized
+        return change.max() if len(change) else change.new_zeros(())
+
+    def _read_sample(self) -> Tensor:
+        if not self._flat.is_sharded:
+            return self._flat.weights[self._indices]
+        shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
+        if (addresses := [x.data_ptr() for x in shards]) != self._addresses:
+            pairs = [(x.detach(), _select_samples(x)) for x in shards]
+            self._addresses, self._views = addresses, [x.as_strided((len(at),), (at.step,)) for x, at in pairs]
+        return torch.cat(self._views).to(self._flat.weights.dtype)
+
+
+def _select_samples(tensor: Tensor) -> range:
+    return range(0, tensor.numel(), tensor.numel() // _SAMPLES_PER_PARAMETER + 1)

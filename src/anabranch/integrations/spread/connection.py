@@ -34,10 +34,10 @@ def open_spread_session(
             )
         if backend not in ("auto", "torch"):
             raise UsageError(f"process_group cannot be combined with backend='{backend}'. Remove one of them.")
-        return open_session("torch", process_group, _find_timeout(process_group).total_seconds())
+        return open_session("torch", process_group, find_timeout(process_group).total_seconds())
     default_group = _get_default_group(backend)
     detected, ranks = detect_launched_ranks(backend)
-    timeout = _find_timeout(default_group)
+    timeout = find_timeout(default_group)
     # Under mpirun, MPI is preferred to the default group, unless the user has asked for that group's allreduce or has
     # set its timeout. MPI's operations cannot time out.
     needs_group = allreduce == "native" or timeout not in (default_pg_timeout, default_pg_nccl_timeout)
@@ -71,7 +71,8 @@ def get_torch_ranks(comm: Communicator, process_group: dist.ProcessGroup | None)
     return [dist.get_rank()] if comm.size == 1 and count_process_group_ranks() else list(range(comm.size))
 
 
-def _find_timeout(user_group: dist.ProcessGroup | None) -> timedelta:
+def find_timeout(user_group: dist.ProcessGroup | None) -> timedelta:
+    """Return the timeout of `user_group`, or torch's default."""
     return (None if user_group is None else get_timeout(user_group)) or default_pg_timeout
 
 

@@ -4,13 +4,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from anabranch.models.flat import FlatParameters, split_into_views, with_own_storage
+from anabranch.models.flat import FlatParameters, is_dtensor, split_into_views, to_local, with_own_storage
 
 
 class FlatGradients:
@@ -20,7 +20,8 @@ class FlatGradients:
     gradients of several losses, and expects it to stay unchanged. So memory that the loop still refers to is
     never overwritten by a later backward pass.
 
-    Gradients that are sparse, or differ from the flat tensor in dtype or memory format, are copied.
+    Gradients that are sparse, or differ from the flat tensor in dtype or memory format, are copied. So are the local
+    shards of DTensors.
     """
 
     def __init__(self, flat: FlatParameters) -> None:
@@ -136,9 +137,20 @@ class _Slot:
         return sys.getrefcount(self._view), tensors, torch._C._storage_Use_Count(self._storage.cdata)
 
 
+def get_local_gradient(parameter: Any) -> Tensor:
+    """Return the gradient of this rank's shard of the DTensor `parameter`, which is zero if it has none yet."""
+    if parameter.grad is None:
+        parameter.grad = torch.zeros_like(parameter)
+    elif parameter.grad.placements != parameter.placements:  # sequence parallelism leaves partial sums
+        parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
+    return to_local(parameter.grad)
+
+
 def _copy_gradient(parameter: Tensor, part: Tensor) -> None:
     if parameter.grad is None:
         part.zero_()
+    elif is_dtensor(parameter):
+        part.copy_(get_local_gradient(parameter))
     else:
         part.copy_(parameter.grad.to_dense())
 

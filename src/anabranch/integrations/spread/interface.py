@@ -4,8 +4,8 @@ import copy
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import Any, Self
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -26,9 +26,11 @@ from anabranch.integrations.spread.wrappers import (
     NoSyncHook,
     check_module,
     check_same_weights,
+    find_fsdp_modules,
     unwrap_optimizers,
 )
 from anabranch.models import extra_state
+from anabranch.models.flat import is_dtensor, to_local
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import broadcast_module, share_state
 from anabranch.optim.stored import pad_json
@@ -40,11 +42,17 @@ from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
-STATE_FORMAT = 3
+if TYPE_CHECKING:
+    from anabranch.integrations.spread.sharded_state import ShardedState
+    from anabranch.integrations.spread.site import Site
+
+STATE_FORMAT = 4
 """The format version of `Spread.state_dict`.
 
-Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank.
+Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank. Format 4 holds the
+DTensors of a sharded module. The state of any other module still has format 3.
 """
+_UNSHARDED_FORMAT = 3
 
 _HEADER, _MODULE = "header", "module."
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
@@ -75,6 +83,9 @@ def spread(
     weights and buffers, or all raise an error that names the cause. A `DistributedDataParallel` wrapper around the
     module is not needed. If there is one for the same ranks, its gradient averaging is disabled until then. One that
     shares only this rank with `process_group` keeps averaging, so DDP can run inside each site.
+
+    The module may be sharded inside each site with `fully_shard` or tensor parallelism. `process_group` must then join
+    the ranks that hold the same shard, one in each site.
 
     A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
 
@@ -131,10 +142,15 @@ def spread(
         check_examples(examples, resolved_strategy)
         check_optimizers(optimizers, resolved_strategy)
         check_module(module)
+        for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
+            part.reshard()
         sizes = [len(group) for group in group_parameters(module, optimizers)]
         check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
+            site = _open_site(module, undo)
             comm = undo.enter_context(open_spread_session(world, allreduce, process_group))
+            if site:
+                site.check_group(process_group)
             name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
             settings = f"{name}, {steps_per_epoch=}, {allreduce=}, {sizes} trained parameters"
             settings = re.sub(r" at 0x\w+", "", settings)  # the address of a function, such as `outer_optimizer`
@@ -143,6 +159,7 @@ def spread(
                     f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
                     f"{leader_settings}. Pass the same arguments on all ranks."
                 )
+            _check_same_sharding(comm, site)
             broadcast_module(comm, module)
             comm = undo.enter_context(
                 open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
@@ -157,6 +174,27 @@ def spread(
                 broadcast_buffers=broadcast_buffers,
                 examples=examples,
                 torch_ranks=get_torch_ranks(comm, process_group),
+                site=site,
+            )
+
+
+def _open_site(module: nn.Module, undo: ExitStack) -> "Site | None":
+    if not any(map(is_dtensor, module.parameters())):
+        return None
+    from anabranch.integrations.spread.site import Site
+
+    return Site(module, undo)
+
+
+def _check_same_sharding(comm: Communicator, site: "Site | None") -> None:
+    own = site.describe_shards() if site else {}
+    first = json.loads(broadcast_text(comm, json.dumps(own)))
+    for name in own | first:
+        if own.get(name) != first.get(name):
+            raise UsageError(
+                f"The ranks of process_group hold different parts of {name}: rank {comm.rank} has "
+                f"{own.get(name, 'all of it')}, but rank 0 has {first.get(name, 'all of it')}. Shard the module in the "
+                "same way in every site, and join the ranks that hold the same shard."
             )
 
 
@@ -168,8 +206,8 @@ class Spread:
     `state_dict` and `load_state_dict` to save and resume training.
 
     Attributes:
-        rank: Rank of this process, from 0 to `size` - 1.
-        size: Number of ranks.
+        rank: Rank of this process, from 0 to `size` - 1. With a sharded module, it is the number of the site.
+        size: Number of ranks, or of sites.
         comm: Communicator of all ranks. It is closed by `finish`.
         strategy: The strategy object.
     """
@@ -186,8 +224,10 @@ class Spread:
         broadcast_buffers: bool = True,
         examples: int | None = None,
         torch_ranks: Collection[int] | None = None,
+        site: "Site | None" = None,
     ) -> None:
         self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
+        self._site, self._fsdp_modules = site, find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
@@ -195,13 +235,14 @@ class Spread:
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
         self._setup = setup = Setup(
-            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples
+            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site
         )
         with torch.no_grad():
             self._runners = [
                 Runner(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
                 for number, parameters in enumerate(group_parameters(module, setup.optimizers))
             ]
+        self._sharded = [] if site is None else self._describe_sharded_states(site)
         self._state = ModuleState(module, [runner.flat for runner in self._runners])
         self._undo = undo.pop_all()
         self._undo.callback(setattr, self, "_finished", True)
@@ -211,11 +252,19 @@ class Spread:
         with self._guard():
             torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
             no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
+            if site:  # an error on any rank so far reaches all others
+                comm.barrier()
+                site.barrier()
         self._undo.enter_context(module.register_forward_pre_hook(no_sync))
         hook = LoadHook(self._announce_load)
         for submodule in module.modules():
             if not isinstance(submodule, torch.jit.ScriptModule):
                 self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+
+    def _describe_sharded_states(self, site: "Site") -> list["ShardedState"]:
+        from anabranch.integrations.spread.sharded_state import ShardedState
+
+        return [ShardedState(site, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners]
 
     def __enter__(self) -> Self:
         return self
@@ -278,7 +327,10 @@ class Spread:
             self._swapped = local, _clone(self._state.tensors())
         try:
             yield
-        finally:
+        except BaseException:
+            self._restore_local(alone=True)
+            raise
+        with self._guard() if self._site else nullcontext():
             self._restore_local()
 
     def average_gradients(self, optimizer: Optimizer | None = None, *, scaler: Any = None) -> None:
@@ -303,12 +355,19 @@ class Spread:
         The state can differ between ranks and does not include the optimizers. To resume exactly, every rank must save
         its own state and its optimizers' state dicts after the same step. With `torch.distributed.checkpoint`, give
         each rank its own key.
+
+        The state of a sharded module consists of DTensors, one per parameter. Give each site its own key.
+        `torch.distributed.checkpoint` can then load it with another number of processes per site.
         """
+        self._reshard()
         state = {_HEADER: self._make_header()}
         with torch.no_grad():
             for number, runner in enumerate(self._runners):
-                state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
-            return state | {_MODULE + name: tensor.clone() for name, tensor in self._get_local_tensors().items()}
+                own = self._sharded[number].export(runner.state()) if self._site else runner.state()
+                state |= {_get_key_prefix(number) + name: tensor for name, tensor in own.items()}
+            tensors = _clone(self._get_local_tensors())
+            tensors = self._site.distribute_state(tensors) if self._site else tensors
+            return state | {_MODULE + name: tensor for name, tensor in tensors.items()}
 
     @with_default_modes
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -319,38 +378,43 @@ class Spread:
                 same weights and strategy state, as they do under "allreduce" without compression.
 
         Raises:
-            UsageError: Only some ranks call this method, or a state was saved by another rank, or with a different
-                strategy, module or number of optimizers.
+            UsageError: Only some ranks call this method, or a state was saved by another rank or shard, or with a
+                different strategy, module or number of optimizers.
         """
         prefixes = [_get_key_prefix(number) for number in range(1, len(self._runners))]
         first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
         runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
         problem = ""
+        self._reshard()
         try:
-            self._check_state(state.get(_HEADER), runner_states)
+            runner_states = self._prepare_states(state.get(_HEADER), runner_states)
         except UsageError as error:
             problem = error.marked
         with self._guard():
             self._runners[0].check_all_loading()
-            problems = all_gather_object(self.comm, problem)
+            problems = all_gather_object(self.comm, self._site.share_text(problem) if self._site else problem)
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
         with self._guard():
             self._restore_local()
             if _HEADER in state:
-                self._state.load(_select_entries(state, _MODULE))
+                self._state.load({name: to_local(x) for name, x in _select_entries(state, _MODULE).items()})
             for runner, runner_state in zip(self._runners, runner_states, strict=True):
                 runner.load(runner_state)
 
     def _make_header(self) -> Tensor:
         """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
-        fields = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
+        version = STATE_FORMAT if self._site else _UNSHARDED_FORMAT
+        fields = {"format": version, "strategy": self._name, "optimizers": len(self._runners)}
         text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
         header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
         return pad_json(header, len(extra_state.encode(_HEADER, fields)))
 
     @torch.no_grad()
-    def _check_state(self, encoded_header: Tensor | None, runner_states: Sequence[Mapping[str, Tensor]]) -> None:
+    def _prepare_states(
+        self, encoded_header: Tensor | None, runner_states: list[dict[str, Tensor]]
+    ) -> list[dict[str, Tensor]]:
+        """Return the `runner_states` in the form that the runners load, or raise an error if they do not fit."""
         header = {} if encoded_header is None else extra_state.decode(encoded_header, torch.device("cpu"))
         if header.get("format", 1) > STATE_FORMAT:
             raise UsageError(
@@ -363,6 +427,14 @@ class Spread:
                 f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
+        if (header.get("format") == STATE_FORMAT) != bool(self._site):
+            saved, current = ("an unsharded", "sharded") if self._site else ("a sharded", "not sharded")
+            raise UsageError(
+                f"The state dict belongs to {saved} module, but this one is {current}. Apply fully_shard in both "
+                "runs, even with one process per site, or load only the module's weights."
+            )
+        if self._site:
+            runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]
         rank, size = header.get("rank", (self.rank, self.size))
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
             runner.check_state(runner_state)
@@ -372,6 +444,7 @@ class Spread:
                     f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "
                     "torch.distributed.checkpoint. To change the number of ranks, load only the module's weights."
                 )
+        return runner_states
 
     def _get_local_tensors(self) -> dict[str, Tensor]:
         """Return this rank's buffers and other module state, with the changes made inside `synchronized`."""
@@ -382,12 +455,18 @@ class Spread:
         changed = {name: x for name, x in current.items() if not is_identical(synchronized.get(name), x)}
         return {name: x for name, x in local.items() if name in current or name not in synchronized} | changed
 
-    def _restore_local(self) -> None:
+    def _reshard(self) -> None:
+        """Free the parameters that FSDP has left gathered. They hide the shards, and would not see new weights."""
+        for part in self._fsdp_modules:
+            part.reshard()
+
+    def _restore_local(self, *, alone: bool = False) -> None:
         if self._swapped and not self._finished:
+            self._reshard()
             with default_modes(), torch.no_grad():
                 tensors = self._get_local_tensors()
                 for runner in self._runners:
-                    runner.use_local_weights()
+                    runner.use_local_weights(alone=alone)
                 if tensors:
                     self._state.load(tensors)
         self._swapped = None
@@ -400,6 +479,7 @@ class Spread:
     def _guard(self) -> Iterator[None]:
         with default_modes(), torch.no_grad():
             try:
+                self._reshard()
                 yield
             except BaseException:
                 with self._undo:  # reports the error to the other ranks, or raises an error that they have reported

@@ -8,7 +8,7 @@ import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from greenlet import greenlet
@@ -32,13 +32,18 @@ from anabranch.integrations.spread.adapters import (
     watching_scaler,
 )
 from anabranch.integrations.spread.wrappers import BufferBroadcast, check_same_weights, has_newly_loaded_state
-from anabranch.models.flat import FlatParameters, split_into_views
+from anabranch.models.flat import FlatParameters, split_into_views, to_local
+from anabranch.optim import FlatOptimizer
 from anabranch.strategies import Strategy, TaskState, catalogue
 from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.notices import notice
 
-_EDITS = "edits"
+if TYPE_CHECKING:
+    from anabranch.integrations.spread.site import Site
+
+EDITS = "edits"
 _UNEQUAL_LOADS = (
     "Only some ranks have loaded weights into the module, or they have loaded different weights. Load the same weights "
     "on every rank, or load them before calling spread, which broadcasts rank 0's weights."
@@ -54,6 +59,7 @@ class Setup:
 
     Attributes:
         guard: Context manager that wraps each hook and reports its errors to the other ranks.
+        site: The ranks that hold the other shards of the module, or None if it is not sharded.
     """
 
     module: nn.Module
@@ -63,6 +69,7 @@ class Setup:
     buffers: BufferBroadcast
     guard: Callable[[], AbstractContextManager[None]]
     examples: int | None = None
+    site: "Site | None" = None
 
 
 @dataclass(frozen=True)
@@ -106,18 +113,24 @@ class Runner:
         self._capabilities = capabilities = capabilities_of(strategy)
         self.flat = FlatParameters(list(parameters.values()), master=True)
         self._comm = wrap_for_device(setup.comm, self.flat.weights.device)
+        self._site = setup.site
+        if self._site:
+            self._comm = self._site.wrap(self._comm, parameters, capabilities.exchange.codec)
+            check_runs_on_parts(capabilities.exchange, self._comm)
         self._ids = {id(p) for p in self.flat.parameters}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
         self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
         agree = None if capabilities.exchange.local_gradients else self._sync_before_gradient
         sparse = find_sparse_parameters(setup.module, self.flat.parameters)
-        in_place = self._built_in and capabilities.averages_gradients  # a subclass may read a gradient after the step
+        # A subclass may read a gradient after the step, and FSDP allocates the gradients itself.
+        in_place = self._built_in and capabilities.averages_gradients and not self.flat.is_sharded
         self._loop = UserLoop(self.flat, self._optimizer, sparse, agree, in_place=in_place)
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = self._scaler_prepared = False
         self._is_synchronized = False
+        self._is_exchange_step, self._needs_weights = False, True  # both describe the current step
         self._swapped: _SwappedWeights | None = None
         self._start(TaskState())
 
@@ -125,6 +138,11 @@ class Runner:
     def steps(self) -> int:
         """The number of optimizer steps taken so far."""
         return self._task.steps
+
+    @property
+    def outer_optimizers(self) -> Sequence[FlatOptimizer]:
+        """The optimizers that the strategy has created."""
+        return self._task.outer_optimizers
 
     @contextmanager
     def hooked(self) -> Iterator[None]:
@@ -144,7 +162,7 @@ class Runner:
         """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
-        self._loop.finishing, self._agreement = True, None
+        self._loop.finishing, self._needs_weights, self._agreement = True, True, None
         announced = self._sync_status().announced
         self._resume_after_update()
         has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
@@ -153,13 +171,17 @@ class Runner:
     def use_synchronized_weights(self) -> None:
         """Give the module the weights that `finish` would leave, until `use_local_weights` is called. Collective."""
         weights, self._is_synchronized = self._compute_final_weights(), True
-        if not torch.equal(weights, self.flat.weights):
+        if self._on_any_shard(not torch.equal(weights, self.flat.weights)):
             self._swapped = _SwappedWeights(self._swap_weights(weights), weights)
 
-    def use_local_weights(self) -> None:
-        """Give the module this rank's weights back, unless the user has changed the synchronized ones."""
+    def use_local_weights(self, *, alone: bool = False) -> None:
+        """Give the module this rank's weights back, unless the user has changed the synchronized ones.
+
+        This is collective inside a site, unless the rank is `alone` because it has raised an exception.
+        """
         swapped, self._swapped, self._is_synchronized = self._swapped, None, False
-        if swapped and self._is_edited(swapped.synchronized):
+        is_edited = swapped is not None and self._is_edited(swapped.synchronized)
+        if is_edited if alone else self._on_any_shard(is_edited):
             self.edits.announced = True
         elif swapped:
             self._swap_weights(swapped.local)
@@ -216,7 +238,7 @@ class Runner:
                 stack.callback(self._swap_weights, self._swap_weights(self._swapped.local))
             self._inspect(edits)
             # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
-            tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
+            tensors = self._task.state(settle=not self._built_in).tensors | {EDITS: edits.state()}
             return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
 
     def is_replicated(self, state: Mapping[str, Tensor]) -> bool:
@@ -224,7 +246,7 @@ class Runner:
         if not self._built_in:  # a subclass inherits the scopes, but may do more to the weights
             return False
         differing = self._task.find_rank_specific(
-            name for name in state if not name.startswith(("steps", _EDITS, CORRECTION))
+            name for name in state if not name.startswith(("steps", EDITS, CORRECTION))
         )
         if differing == {"weights"} and "common" in state:
             return torch.equal(state["weights"], state["common"])
@@ -238,11 +260,11 @@ class Runner:
 
     def check_state(self, state: Mapping[str, Tensor]) -> None:
         """Raise a `UsageError` unless the checkpoint `state` matches the current strategy and parameters."""
-        optional: tuple[str, ...] = (_EDITS, CORRECTION)
+        optional: tuple[str, ...] = (EDITS, CORRECTION)
         expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
         mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
         if self._built_in:  # other strategies may add entries as they run
-            optional += tuple(f"optimizer.{number}." for number in range(self._task.outer_optimizers))
+            optional += tuple(f"optimizer.{number}." for number in range(len(self.outer_optimizers)))
             mismatched += [name for name in state if name not in expected and not name.startswith(optional)]
         if mismatched:
             raise UsageError(
@@ -258,9 +280,15 @@ class Runner:
         # Earlier releases kept the outer optimizer of a half-precision module in that precision.
         half, dtype = (torch.float16, torch.bfloat16), self.flat.weights.dtype
         tensors = {name: x.to(dtype) if x.dtype in half else x for name, x in state.items()}
-        self._start(TaskState((), int(state["steps"]), tensors))
-        self.edits.restore(state.get(_EDITS))
+        self._restart(TaskState((), int(state["steps"]), tensors))
+        if self._built_in:  # it has restored everything, and the task would keep the checkpoint in memory
+            tensors.clear()
+        self.edits.restore(state.get(EDITS))
         self._shared_frozen.clear()
+
+    def _restart(self, state: TaskState) -> None:
+        self._task.close()
+        self._start(state)
 
     def _start(self, state: TaskState) -> None:
         self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
@@ -325,7 +353,8 @@ class Runner:
         if self._is_synchronized:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         self._check_parameters()
-        self.flat.pull()
+        self._plan_step()
+        self.flat.pull(values=self._needs_weights)
         self._inspect(self.edits)
         if not self.steps:
             self._restart_if_edited()
@@ -333,7 +362,25 @@ class Runner:
         self._loop.used = [p.grad is not None for p in self.flat.parameters]
         self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
         self._greenlet.switch()
-        self.flat.push()
+        self._push_if_needed()
+
+    def _plan_step(self) -> None:
+        """Decide whether the strategy needs the weights in the next step. Shards are copied only then."""
+        exchange, step = self._capabilities.exchange, self.steps + 1
+        if not self._site or not self._built_in or exchange.weight_steps is None:
+            return
+        length, epoch = exchange.round_length, self._setup.steps_per_epoch
+        self._is_exchange_step = isinstance(length, int) and step >= length and step % length in exchange.weight_steps
+        ends_epoch = epoch is not None and step % epoch == 0
+        self._needs_weights = self._is_exchange_step or ends_epoch or step == 1 or not self.flat.is_sharded
+
+    def _push_if_needed(self) -> None:
+        if self._needs_weights:
+            self.flat.push()
+
+    def _on_any_shard(self, flag: bool) -> bool:
+        """Return whether `flag` is true on any rank of this site. Collective inside the site."""
+        return self._site.any(flag) if self._site else flag
 
     def _restart_if_edited(self) -> None:
         """Restart the strategy from the new weights if the user replaced them before the first step. Collective.
@@ -343,8 +390,8 @@ class Runner:
         self._agreement = None
         agreement = self._sync_status()
         self.edits.clear()
-        if agreement.any_loaded and not find_differences(self._comm, {"": self.flat.weights}):
-            self._start(TaskState())
+        if agreement.any_loaded and not self._differs(self.flat.weights):
+            self._restart(TaskState())
         elif agreement.announced:
             raise UsageError(_UNEQUAL_LOADS)
 
@@ -362,9 +409,11 @@ class Runner:
         """After the user's optimizer step, run the strategy until it requests the next batch."""
         if not self._loop.updating:
             return
-        self.flat.pull()
+        self.flat.pull(values=self._needs_weights)
         self.edits.record_step()
-        if self.edits.loaded and self._comm.size == 1:
+        if self._is_exchange_step:  # all shards must keep loaded weights, even if only some have noticed them
+            self.edits.loaded = self._on_any_shard(self.edits.loaded)
+        if self.edits.loaded and self._comm.size == 1 and (self._is_exchange_step or not self._site):
             self._sync_status()  # with a single rank, no communication triggers this call
         self._resume_after_update()
         steps = self.steps
@@ -372,7 +421,9 @@ class Runner:
         if self._lockstep and (loaded or steps.bit_count() == 1 or steps % _CHECK_EVERY == 0):
             # Ranks that apply identical updates never recover from a mismatch, so it is reported early.
             check_same_weights(self._comm, self._named_parameters, self._setup.optimizers, steps, loaded=loaded)
-            self.flat.pull()
+            if self._site:
+                self._site.barrier()  # receives the error of another shard
+            self.flat.pull(values=self._needs_weights)
         self.edits.record_exchange()
 
     def _resume_after_update(self) -> None:
@@ -381,7 +432,8 @@ class Runner:
         Weights that the user has loaded are not treated as a training update.
         """
         weights, edits = self.flat.weights, self.edits
-        local = weights.clone() if (edits.loaded or edits.announced) and not self._lockstep else None
+        is_edited = (edits.loaded or edits.announced) and not self._lockstep
+        local = weights.clone() if is_edited and self._needs_weights else None
         self._greenlet.switch()
         agreement = self._agreement
         if agreement is None:
@@ -391,7 +443,7 @@ class Runner:
             edits.clear()
             if not self._lockstep:
                 self._apply_agreement(agreement, local)
-        self.flat.push()
+        self._push_if_needed()
 
     def _apply_agreement(self, agreement: _GroupStatus, local: Tensor | None) -> None:
         """Bring the ranks back in sync after the user has frozen parameters or loaded new weights.
@@ -403,12 +455,14 @@ class Runner:
         """
         newly_frozen, self._shared_frozen = sorted(agreement.frozen - self._shared_frozen), agreement.frozen
         for index in newly_frozen:
-            self._average(self.flat.parameters[index])
+            self._average(to_local(self.flat.parameters[index]))
         if agreement.announced and not agreement.all_loaded:
             raise UsageError(_UNEQUAL_LOADS)
         if not (agreement.any_loaded and agreement.all_loaded):
             return
-        assert local is not None  # all ranks have loaded weights, including this one
+        if local is None:  # only shards get here, and the module still has those from before the update
+            self.flat.pull()
+            local = self.flat.weights.clone()
         self._task.settle()
         if self.steps:
             self._average(local)
@@ -416,13 +470,16 @@ class Runner:
         if not self._loop.finishing:
             if not agreement.announced:
                 notice("The weights were replaced between two steps. The strategy restarts from the new weights.")
-            self._start(TaskState((), self.steps))
+            self._restart(TaskState((), self.steps))
 
     def _average(self, tensor: Tensor) -> None:
         """Replace `tensor` by its mean over the ranks, unless it is already bitwise identical on all. Collective."""
-        if find_differences(self._comm, {"": tensor}):
+        if self._differs(tensor):
             self._comm.allreduce(mean := tensor.detach().to(self.flat.weights.dtype).flatten(), "mean")
             tensor.copy_(mean.view(tensor.shape))
+
+    def _differs(self, tensor: Tensor) -> bool:
+        return self._on_any_shard(bool(find_differences(self._comm, {"": tensor})))
 
     def _sync_before_gradient(self) -> None:
         if self._sync_status().buffers_changed:
@@ -439,13 +496,16 @@ class Runner:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
         position = _LOADING if loading else 2 * self.steps + loop.finishing
-        flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
-        flags.append(self._setup.buffers.has_changes())
+        flags = [edits.loaded, edits.announced, False, loop.overflow, self._setup.buffers.has_changes()]
         padding = [False] * (self._mask_length - count)
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
         message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
+        if self._site:  # a site acts as one rank, so that all of its shards get the same answer
+            self._site.allreduce(message, "max")
+            edits.loaded, edits.announced = map(bool, message[4:6].tolist())
+        message[5], message[6] = edits.loaded and edits.announced, not (edits.loaded or edits.announced)
         self._comm.allreduce(message, "max")
-        last, first, highest, lowest, overflow, any_loaded, any_unloaded, announced, buffers, *maxima = message.tolist()
+        last, first, highest, lowest, any_loaded, announced, any_unloaded, overflow, buffers, *maxima = message.tolist()
         if -first == _LOADING != last:
             raise UsageError(
                 "Only some ranks have called load_state_dict on the result of spread. Every rank must load its own "

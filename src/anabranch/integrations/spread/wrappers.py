@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences
 from anabranch.errors import DivergedError, UsageError
+from anabranch.models.flat import to_local
 from anabranch.models.state import ModuleState, fingerprint, is_dense
 from anabranch.objectives.base import is_all_finite
 from anabranch.utils.notices import notice
@@ -51,7 +52,7 @@ class BufferBroadcast:
 
     def _buffers(self) -> dict[str, Tensor]:
         return {
-            prefix + name: buffer
+            prefix + name: to_local(buffer)
             for prefix, owner in self._owners
             for name, buffer in owner._buffers.items()
             if buffer is not None and is_dense(buffer)
@@ -106,24 +107,29 @@ def has_newly_loaded_state(optimizer: Optimizer) -> bool:
 
 
 def check_module(module: nn.Module) -> None:
-    """Raise a `UsageError` if `module` is a TorchScript module or has sharded or uninitialized parameters."""
+    """Raise a `UsageError` if `module` is a TorchScript module, uses FSDP1 or has uninitialized parameters."""
     if isinstance(module, torch.jit.ScriptModule):
         raise UsageError(
             "spread does not support TorchScript modules, which cannot have hooks. Pass the original module, or use "
             "torch.compile."
         )
-    sharded = any("FullyShardedDataParallel" in _class_names(part) for part in module.modules())
+    is_wrapped = any("FullyShardedDataParallel" in _class_names(part) for part in module.modules())
     for name, parameter in module.named_parameters():
-        if sharded or "DTensor" in _class_names(parameter) or getattr(parameter, "_is_flat_param", False):
+        if is_wrapped or getattr(parameter, "_is_flat_param", False):
             raise UsageError(
-                f"Parameter {name} is sharded (FSDP or tensor parallelism), but spread needs the full module on "
-                "every rank. Pass the module without sharding."
+                f"Parameter {name} is sharded by FullyShardedDataParallel (FSDP1), which spread does not support. "
+                "Shard the module with torch.distributed.fsdp.fully_shard (FSDP2) instead."
             )
         if parameter.is_meta or isinstance(parameter, nn.UninitializedParameter):
             raise UsageError(
                 f"Parameter {name} is uninitialized or on the meta device. Initialize the module, or run one forward "
                 "pass if it has lazy layers."
             )
+
+
+def find_fsdp_modules(module: nn.Module) -> list[Any]:
+    """Return the parts of `module` to which `fully_shard` was applied."""
+    return [part for part in module.modules() if "FSDPModule" in _class_names(part)]
 
 
 def _class_names(value: object) -> set[str]:
@@ -259,14 +265,15 @@ def check_same_weights(
     optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
     # A frozen parameter may be a mask of infinities.
     trained = [p for p in parameters.values() if p.requires_grad or (id(p) in optimized and p.grad is not None)]
-    finite = torch.tensor([all(map(is_all_finite, trained))], device="cpu").long()
+    finite = torch.tensor([all(is_all_finite(to_local(p)) for p in trained)], device="cpu").long()
     comm.allreduce(finite, "sum")
     if int(finite) < comm.size:
         raise DivergedError(
             f"A gradient or weight became infinite or NaN by step {steps:,}. Check the data for extreme values, or "
             f"{DivergedError.remedy}."
         )
-    differing = {name: parameters[name].detach() for name in find_differences(comm, parameters)}
+    shards = {name: to_local(p) for name, p in parameters.items()}
+    differing = {name: shards[name].detach() for name in find_differences(comm, shards)}
     if not differing:
         return
     cause = _find_cause(comm, {name: parameters[name] for name in differing}, optimizers, steps, loaded=loaded)

@@ -1,0 +1,127 @@
+"""Conversion between a strategy's flat state on one shard and per-parameter DTensors, for checkpoints.
+
+`torch.distributed.checkpoint` saves one copy of each plain tensor, but every shard of a DTensor, and it can load a
+DTensor into other shards. The entries of a sharded state are:
+
+    NAME@PARAMETER    that parameter's part of a tensor with a value per weight, such as "common@head.weight"
+    NAME@shardNofM    a tensor of a user's strategy whose layout is unknown, which only the same shard can load
+    shards            a table of which each rank holds some rows: their numbers, and its detected weight edits
+    NAME              a tensor that is equal on all shards, or a DTensor of an outer torch optimizer
+"""
+
+import re
+from collections.abc import Mapping
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.tensor import Shard, distribute_tensor
+
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.runner import EDITS, Runner
+from anabranch.integrations.spread.site import Site, distribute_like
+from anabranch.models.flat import is_dtensor, split_into_views, to_local
+from anabranch.optim.user import TorchOptimizers
+
+_TABLE, _ROWS = "shards", 256  # the shape must not depend on the number of shards
+_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch.compile and activation checkpointing
+_FRAGMENT = re.compile(r"^(common|delta|unsent|optimizer)\.\d+(?=$|\.momentum_buffer$)")  # of streaming-diloco
+_SCALARS = ("steps", "worth of ")
+
+
+class ShardedState:
+    """A converter for the state of `runner`, whose strategy may be `built_in`, on the shards of `site`."""
+
+    def __init__(self, site: Site, runner: Runner, *, built_in: bool) -> None:
+        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, site.mesh, built_in
+        names = {id(p): _WRAPPERS.sub("", name) for name, p in site.module.named_parameters()}
+        self._names = [names[id(p)] for p in self._flat.parameters]
+        ranks = self._mesh.mesh.flatten().tolist()
+        self._shard = f"shard{ranks.index(dist.get_rank())}of{len(ranks)}"
+
+    def export(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the sharded form of the runner's `state`, which is emptied to save memory."""
+        table = self._make_table()
+        to_local(table)[:, 1:] = state.pop(EDITS)
+        result, parameters = {_TABLE: table}, self._flat.parameters
+        for name, parameter in self._find_optimizer_state().items():
+            result[name] = distribute_like(parameter, state.pop(name))
+        for name, members in self._group_flat_tensors(state).items():
+            flat = torch.cat([state.pop(member) for member in members])
+            if len(flat):  # empty shards need no entries
+                for key, p, part in zip(self._names, parameters, split_into_views(flat, parameters), strict=True):
+                    result[f"{name}@{key}"] = distribute_like(p, part)
+        return result | {name if self._is_shared(name, x) else f"{name}@{self._shard}": x for name, x in state.items()}
+
+    def flatten(self, sharded: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the runner's state from the result of `export`, or raise a `UsageError` if it is another shard's."""
+        state = {name.removesuffix(f"@{self._shard}"): to_local(x) for name, x in sharded.items()}
+        table = self._take_own_rows(sharded)
+        del state[_TABLE]
+        if len(table):
+            state[EDITS] = table[:, 1:].amax(0).double().cpu()
+        for name in [key.removesuffix(suffix) for key in state if key.endswith(suffix := f"@{self._names[0]}")]:
+            parts = zip(self._names, self._flat.parts, strict=True)
+            state[name] = torch.cat([_take(state, f"{name}@{key}", part.shape).flatten() for key, part in parts])
+        current = self._runner.state()
+        for name, members in self._group_flat_tensors(current).items():
+            sizes = [len(current[member]) for member in members]
+            if not sum(sizes):
+                state |= {member: current[member] for member in members}
+            elif name in state:
+                state |= dict(zip(members, state.pop(name).split_with_sizes(sizes), strict=True))
+        return state
+
+    def _make_table(self) -> Tensor:
+        table = torch.zeros(_ROWS, 4, dtype=torch.float64, device="cpu")
+        table[:, 0] = torch.arange(_ROWS, device="cpu")
+        return distribute_tensor(table, self._mesh, [Shard(0)] * self._mesh.ndim, src_data_rank=None)
+
+    def _take_own_rows(self, sharded: Mapping[str, Tensor]) -> Tensor:
+        own, saved = self._make_table(), sharded.get(_TABLE)
+        if saved is not None and torch.equal(to_local(saved)[:, 0].cpu(), to_local(own)[:, 0].cpu()):
+            # In a very large site, several ranks have no rows.
+            mesh = getattr(saved, "device_mesh", self._mesh) if is_dtensor(saved) else self._mesh
+            if list(mesh.get_coordinate() or ()) == list(self._mesh.get_coordinate()):
+                return to_local(saved)
+        raise UsageError(
+            f"Rank {dist.get_rank()} got the state dict of another shard. Give every process its own file. To change "
+            "the number of processes per site, save and load with torch.distributed.checkpoint."
+        )
+
+    def _find_optimizer_state(self) -> dict[str, Tensor]:
+        """Return the parameter to which each per-weight tensor of the outer torch optimizers belongs."""
+        if not self._built_in:
+            return {}
+        located = [
+            [f"optimizer.{number}.{name}" for name in names]
+            for number, optimizer in enumerate(self._runner.outer_optimizers)
+            if isinstance(optimizer, TorchOptimizers)
+            for names in optimizer.locate_state()
+        ]
+        return {name: p for names, p in zip(located, self._flat.parameters, strict=False) for name in names}
+
+    def _group_flat_tensors(self, state: Mapping[str, Tensor]) -> dict[str, list[str]]:
+        """Return the names of the tensors with a value per weight. Fragments of one such tensor form a group."""
+        groups: dict[str, list[str]] = {}
+        weights = self._flat.weights
+        for name, x in state.items():
+            if x.dim() != 1 or x.dtype != weights.dtype or name == EDITS or name.startswith(_SCALARS):
+                continue
+            if self._built_in and _FRAGMENT.match(name):
+                groups.setdefault(_FRAGMENT.sub(r"\1", name), []).append(name)
+            elif len(x) == len(weights) and not (self._built_in and name.startswith("optimizer.")):
+                groups[name] = [name]
+        return {name: sorted(members, key=lambda member: (len(member), member)) for name, members in groups.items()}
+
+    def _is_shared(self, name: str, x: Tensor) -> bool:
+        return self._built_in or name.startswith(_SCALARS) or (name.startswith("optimizer.") and not x.dim())
+
+
+def _take(state: dict[str, Tensor], key: str, shape: torch.Size) -> Tensor:
+    if key not in state or state[key].shape != shape:
+        raise UsageError(
+            f"The state dict entry '{key}' is missing or of the wrong shape. Load a state dict that was saved with the "
+            "same strategy, options and module."
+        )
+    return state.pop(key)
