@@ -7,8 +7,8 @@ import pytest
 import torch
 import transformers
 from fsdp_ranks import list_cases
-from torch_ranks import run_torch
 from tokenizers import Tokenizer, models
+from torch_ranks import run_torch
 
 pytestmark = pytest.mark.processes
 

@@ -22,7 +22,7 @@ from anabranch.models.pretrained import build_meta_model, check_causal, map_pret
 from anabranch.models.state import ModuleState
 from anabranch.strategies import EpochReport
 from anabranch.training.build import build_model, build_unchecked_model, building_on_meta, drawing_initial_weights
-from anabranch.training.checkpoint import Sharding
+from anabranch.training.checkpoint_shards import Sharding
 from anabranch.training.journal import RunJournal
 from anabranch.training.replica import LockstepJournal, ModelReplica, split_into_replicas
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
