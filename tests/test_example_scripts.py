@@ -18,8 +18,8 @@ def run_python(folder, *arguments):
     return done.stdout
 
 
-def run_on_two_processes(folder, *arguments):
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+def run_on_processes(count, folder, *arguments):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(count)]
     # Without --no-python, torchrun adds -u, which starts a cold Python.
     return run_python(folder, *torchrun, "--no-python", sys.executable, *arguments)
 
@@ -49,17 +49,35 @@ def test_custom_strategy_is_ranked_with_both_values_of_its_hyperparameter(tmp_pa
 
 @pytest.mark.usefixtures("warm_python")
 def test_own_loop_ends_with_the_same_low_error_on_both_ranks(tmp_path):
-    output = run_on_two_processes(tmp_path, EXAMPLES / "own_loop.py")
+    output = run_on_processes(2, tmp_path, EXAMPLES / "own_loop.py")
     first, second = re.findall(r"rank \d of 2: test error ([\d.]+)%", output)
     assert first == second
     assert float(first) < 15
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_pretraining_on_two_sites_resumes_in_mid_round_with_any_number_of_processes(tmp_path):
+    (tmp_path / "text.txt").write_text("one two three four " * 200)
+
+    def pretrain(processes):
+        options = ["text.txt", "--steps", "10", "--every", "4", "--save-every", "6"]
+        output = run_on_processes(processes, tmp_path, EXAMPLES / "pretrain_two_sites.py", *options)
+        start, loss = re.search(r"from step (\d+) to 10: final loss (\S+)", output).groups()
+        return int(start), float(loss)
+
+    start, loss = pretrain(4)  # its last four steps are not saved, as if it had been killed
+    assert start == 0
+    assert loss < 3
+    assert pretrain(4) == (6, loss)
+    assert pretrain(2) == (6, pytest.approx(loss, abs=1e-4))
+    assert len((EXAMPLES / "pretrain_two_sites.py").read_text().splitlines()) < 120
 
 
 def finetune(folder, *arguments):
     """Run the script on two processes, and return the validation loss before and after."""
     (folder / "text.txt").write_text("one two three four " * 200)
     options = ["--text", "text.txt", "--length", "8", "--validation", "2", *arguments]
-    output = run_on_two_processes(folder, SCRIPT, *options)
+    output = run_on_processes(2, folder, SCRIPT, *options)
     figures = re.search(r"loss: (\S+) before, (\S+) after\nper step: [\d.]+ s", output)
     return tuple(map(float, figures.groups()))
 

@@ -24,6 +24,7 @@ from anabranch.models.flat import is_dtensor, to_local
 from anabranch.models.state import FROZEN, UNTRAINED
 from anabranch.strategies.fragments import Block
 
+_PIECES, _MIN_PIECE_BYTES = 8, 2**20
 _EXAMPLE = 'process_group=mesh.get_group("site")'
 
 
@@ -130,6 +131,11 @@ class _ShardCommunicator:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._comm, name)
+
+    def allreduce(self, x: Tensor, op: Op = "sum") -> None:
+        """Reduce a large tensor in pieces, because a sum in rank order needs a buffer as large as its input."""
+        for piece in x.view(-1).chunk(_PIECES) if x.nbytes >= _PIECES * _MIN_PIECE_BYTES else [x]:
+            self._comm.allreduce(piece, op)
 
     def over_parts(self, sums: Tensor) -> Tensor:
         self.check_equally_sharded("a sum over the shards would count it more than once", "Use another strategy")
