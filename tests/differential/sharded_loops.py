@@ -33,7 +33,7 @@ class Model(nn.Module):
     def __init__(self):
         super().__init__()
         self.words, self.head = nn.Embedding(11, 5), nn.Linear(5, 11, bias=False)
-        self.block = nn.Sequential(nn.LayerNorm(5), nn.Linear(5, 8), nn.GELU(), nn.Linear(8, 5))
+        self.block = nn.Sequential(nn.LayerNorm(5), nn.Linear(5, 8), nn.GELU(), nn.Linear(8, 5), nn.Tanh())
         self.gate, self.head.weight = nn.Parameter(torch.ones(1)), self.words.weight
         self.block[0].bias.requires_grad = False
 
