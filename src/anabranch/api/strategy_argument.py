@@ -84,6 +84,9 @@ def configure_fit(
 def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
     """Return advice for the keyword `name` among the `arguments` of `fit`, if it is an option of a strategy."""
     strategy, value = split_keywords(arguments.get("strategy", "averaging"))[0], arguments[name]
+    if name == "token_dtype":
+        example = f"{strategy if isinstance(strategy, str) else 'diloco'} --token-dtype {value}"
+        return f"Pass the ids as a numpy.memmap, or write the option after the strategy, as in strategy={example!r}."
     if not isinstance(strategy, str):
         kind = strategy if isinstance(strategy, type) else type(strategy)
         if hasattr(kind, name) or name in getattr(kind, "__dataclass_fields__", ()):

@@ -37,9 +37,7 @@ def align_targets(dataset: Dataset, module: nn.Module, loss: Loss | None, numeri
         isinstance(dataset.train, LazyExamples) and dataset.train.variable_targets
     ):  # the user's collate_fn builds the batches
         return dataset
-    batch = batch_to_device(
-        dataset.train.take(_pick_trial_rows(dataset.train.labels), numerics.weight_dtype), numerics.device
-    )
+    batch = batch_to_device(dataset.train.take(_pick_trial_rows(dataset.train), numerics.weight_dtype), numerics.device)
     if batch.y is None or (output := _try_forward(module, batch, dataset.train.max_batch)) is None:
         return dataset
     if isinstance(output, Tensor) and _needs_reshape(output, batch.y, loss):
@@ -58,11 +56,13 @@ def align_targets(dataset: Dataset, module: nn.Module, loss: Loss | None, numeri
     return dataset
 
 
-def _pick_trial_rows(labels: Tensor) -> Tensor:
+def _pick_trial_rows(examples: Examples) -> Tensor:
     """Return the indices of two examples for a trial loss computation, with different targets if possible.
 
     The first index is always 0.
     """
+    if (labels := examples.labels) is None or not examples.holds_labels:
+        return torch.arange(2)
     others = (labels != labels[0]).reshape(len(labels), -1).any(dim=1).nonzero()
     return torch.tensor([0, int(others[0]) if len(others) else 1])
 
@@ -172,5 +172,6 @@ def _with_targets(dataset: Dataset, shape: torch.Size, dtype: torch.dtype) -> Da
 def _convert_targets(examples: Examples, shape: torch.Size, dtype: torch.dtype) -> Examples:
     if examples.labels is None:
         return examples
-    labels = examples.labels if examples.labels.is_floating_point() else examples.labels.to(dtype)
-    return replace(examples, labels=labels.reshape(len(examples), *shape), uncounted=True)
+    held = examples.labels if examples.holds_labels else examples.labels[:1]
+    labels = (held if held.is_floating_point() else held.to(dtype)).reshape(len(held), *shape)
+    return replace(examples, labels=labels.expand(len(examples), *shape), uncounted=True)

@@ -23,6 +23,7 @@ from anabranch.api.selection import (
 from anabranch.cli.finished import check_not_overwriting, check_single_process, reject_options, use_threads
 from anabranch.data import Scale, check_unit_interval
 from anabranch.data.dataset import warn_if_reshaped
+from anabranch.data.tokens import TokenWindows
 from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
@@ -168,6 +169,8 @@ class Arguments:
     """Hold out this fraction of --data as training would, and evaluate only on that fraction."""
     scale: Annotated[Scale | None, tyro.conf.arg(metavar="auto|none|minmax|standard|robust")] = None
     """Scale --data by its own statistics. Default: apply the scaling of the training data."""
+    tokens: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
+    """Number of tokens to evaluate on, evenly spaced in a file of token ids. Default: at most 262,144."""
     predictions: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """Write the predicted class of each example to this CSV or Parquet file. The data then needs no labels."""
     mistakes: Annotated[int, tyro.conf.arg(metavar="N")] = 3
@@ -192,6 +195,7 @@ def main(arguments: Sequence[str]) -> int:
     if trained.config.model.description.is_language_model:
         _print_results(options, trained, *_evaluate_text(options, trained))
         return 0
+    reject_options(options, ("tokens",), trained)
     selection = _select_examples(options, trained)
     if trained.image_shape is not None:
         warn_if_reshaped(selection.shape, trained.image_shape, selection.name)
@@ -239,8 +243,16 @@ def _evaluate_text(options: Arguments, trained: TrainedRun) -> tuple[str, list[s
     unused = ("labels", "test_fraction", "scale", "predictions", "mistakes", "likelihood", "ais_runs", "ais_steps")
     reject_options(options, unused, trained)
     name, windows = select_text(trained, options.data, options.part)
+    if isinstance(windows, TokenWindows):
+        if options.tokens is not None and options.tokens < 1:
+            raise UsageError(f"--tokens must be at least 1, got {options.tokens}.")
+        windows = windows.sample(options.tokens)
+    elif options.tokens is not None:
+        raise UsageError(f"--tokens samples a file of token ids, but {name} is text. Remove it.")
     print_line(f"{trained.config.model.model} from {options.run}")
     print_line(f"{name}: {format_count(len(windows), 'window')} of {windows.width:,} tokens")
+    if isinstance(windows, TokenWindows) and len(windows) < len(windows.span):
+        print_line(f"This is a sample of {len(windows.span):,} windows. --tokens N sets its size.")
     loss = measure_text(trained, windows)
     perplexity = "" if loss.perplexity is None else f", perplexity {loss.perplexity:,.2f}"
     metrics = {"tokens": loss.count, "loss": loss.value, "perplexity": loss.perplexity}

@@ -38,10 +38,10 @@ def check_split(examples: Examples, classes: int, data_name: str) -> None:
         )
     if examples.labels is not None:
         check_label_count(len(examples), len(examples.labels), data_name)
-        if examples.has_targets:
-            check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {data_name}")
-        else:
+        if not examples.has_targets:
             check_labels(examples.labels, classes, data_name)
+        elif examples.holds_labels:
+            check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {data_name}")
     if not examples.mapped:
         check_finite(examples.features, None, data_name)
 

@@ -21,6 +21,7 @@ from anabranch.data.tables.encoding import CategoryNames, Encoding, encode_examp
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, fit_target_scaling
 from anabranch.data.tensors import ImageShape, index_origin
+from anabranch.data.wrapped_rows import has_computed_order
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.seeding import generator
 from anabranch.utils.formatting import format_count
@@ -29,6 +30,7 @@ from anabranch.utils.notices import notice, skip_repeated_notices
 _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")
 _SAMPLE_STREAM = int.from_bytes(b"sample")
+_MAX_HELD_OUT_SEQUENCES = 4096  # of a corpus that is too large to store a permutation of
 _MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor instead of copying it.
 
 
@@ -390,6 +392,12 @@ def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_S
             f"Cannot split {n} example into a training and a {held_out_name} set. Provide at least 2 examples."
         )
     held_out = min(max(1, round(n * fraction)), n - 1)
+    if has_computed_order(examples) and examples.rows is None and stream != _SAMPLE_STREAM:
+        first = n - min(held_out, _MAX_HELD_OUT_SEQUENCES)
+        notice(f"The {held_out_name} set is the last {n - first:,} of the {n:,} sequences.")
+        labels = None if examples.labels is None else examples.labels[:first]
+        train = replace(examples, features=examples.features[:first], labels=labels)
+        return train, _select(examples, torch.arange(first, n))
     examples = replace(examples, origin=examples.origin or index_origin(n))
     order = torch.randperm(n, generator=generator(stream, seed))
     # Sorted rows let a mapped file be read front to back.
@@ -399,7 +407,7 @@ def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_S
 def _select(examples: Examples, rows: Tensor) -> Examples:
     if not examples.mapped and examples.features.nbytes <= _MAX_COPY_BYTES:
         return examples.subset(rows)
-    labels = None if examples.labels is None else examples.labels[rows]
+    labels = examples.select_labels(rows)
     origin = examples.origin and examples.origin.select(rows)
     stored = rows if examples.rows is None else examples.rows[rows]
     weights = None if examples.weights is None else examples.weights[rows]

@@ -115,6 +115,17 @@ class Examples:
         """Whether the labels are targets for a regression or a custom loss rather than class indices."""
         return self.labels is not None and (self.uncounted or self.labels.is_floating_point())
 
+    @property
+    def holds_labels(self) -> bool:
+        """Whether `labels` has the values of the labels, and not only their shape and dtype."""
+        return True
+
+    def select_labels(self, index: Tensor) -> Tensor | None:
+        """Return the `labels` of the examples selected by the int64 tensor `index`."""
+        if self.labels is None:
+            return None
+        return self.labels[index] if self.holds_labels else self.labels[:1].expand(len(index), *self.labels.shape[1:])
+
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
         """Return the batch of examples selected by the int64 tensor `index`, converted to `dtype` and scaled.
 

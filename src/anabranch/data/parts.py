@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from anabranch.data.config import DataConfig
 from anabranch.data.division import RawSplits
@@ -71,7 +72,11 @@ def _convert_split(
         x[:0] if isinstance(x, LazyArray) else x, f"the {part}feature array of {data_name}"
     )
     convert_labels = target_tensor if regression else label_tensor
-    labels = None if y is None else convert_labels(y, f"the {part}label array of {data_name}")
+    label_name = f"the {part}label array of {data_name}"
+    if y is not None and regression and isinstance(x, LazyArray) and x.is_corpus:
+        labels: Tensor | None = target_tensor(y[:1], label_name).expand(y.shape)
+    else:
+        labels = None if y is None else convert_labels(y, label_name)
     if isinstance(x, LazyArray):
         return replace(x.examples(features, labels), uncounted=regression), image_shape
     return Examples(features, labels, mapped=mapped, uncounted=regression), image_shape

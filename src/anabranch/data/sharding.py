@@ -65,6 +65,13 @@ class ComputedIndices:
 Indices = Tensor | ComputedIndices
 
 
+def make_range(start: int, stop: int, step: int = 1) -> Indices:
+    """Return `torch.arange(start, stop, step)`, or an equal sequence that takes no memory if it is long."""
+    if len(span := range(start, stop, step)) <= MAX_STORED_ORDER:
+        return torch.arange(start, stop, step)
+    return ComputedIndices(len(span), lambda positions: start + step * positions)
+
+
 def compute_permutation(n: int, seed: int) -> ComputedIndices:
     """Return a pseudorandom permutation of 0..n-1 that takes no memory.
 

@@ -60,6 +60,9 @@ class Fingerprint:
                 return f"{actual:,} {name.replace('_', ' ')} instead of {expected:,}"
         if len(self.values) == len(other.values) and all(map(_close, self.values, other.values)):
             return None
+        # Earlier releases could not rewind a stream by its state, and then stored only the test set's values.
+        if 2 * len(self.values) == len(other.values) and all(map(_close, self.values[::-1], other.values[::-1])):
+            return None
         return "different values"
 
 

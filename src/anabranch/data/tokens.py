@@ -136,6 +136,11 @@ class TokenWindows(Examples):
         """Whether there are too many windows to store a permutation of them."""
         return len(self) > MAX_STORED_ORDER
 
+    @property
+    def holds_labels(self) -> bool:
+        """False, because the labels are the windows."""
+        return False
+
     def select(self, span: range, count: int | None = None) -> "TokenWindows":
         """Return the corpus's windows with the numbers `span`, or at most `count` evenly spaced ones of them."""
         count = len(span) if count is None else min(count, len(span))

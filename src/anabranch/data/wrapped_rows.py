@@ -2,13 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol, Self, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, Self, runtime_checkable
 
 import torch
 from torch import Tensor
 
 from anabranch.data.examples import Rows
 from anabranch.types import Batch
+
+if TYPE_CHECKING:
+    from anabranch.data.lazy.streams import Stream
 
 
 @runtime_checkable
@@ -41,6 +44,11 @@ def iter_row_batches(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) 
     return (rows.take(index, dtype) for index in indices)
 
 
+def get_stream(rows: object) -> "Stream | None":
+    """Return the stream that `rows` come from, or None if they can be read in any order."""
+    return getattr(rows, "stream", None)
+
+
 def has_computed_order(rows: Rows) -> bool:
     """Return whether `rows` are so many that their random order must be computed instead of stored."""
     return getattr(rows, "has_computed_order", False)
@@ -64,6 +72,11 @@ class WrappedRows:
     def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially."""
         return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
+
+    @property
+    def stream(self) -> "Stream | None":
+        """The stream that the examples come from, if any."""
+        return get_stream(self.rows)
 
     @property
     def has_computed_order(self) -> bool:

@@ -36,7 +36,7 @@ def _is_stream(rows: Rows) -> bool:
 def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Indices:
     """Return the indices of the examples assigned to `rank`: a random subset, or every `size`-th one of a stream."""
     if _is_stream(rows):
-        return torch.arange(rank, total, size)
+        return sharding.make_range(rank, total, size)
     return sharding.assign_examples(total, rank, size, seed, computed=has_computed_order(rows))
 
 
@@ -130,7 +130,12 @@ class Shard:
                 f"{sizes.index(most)} with {most:,} examples. Partition the data more evenly, or use "
                 f"{flag('batch_size')} {-(-most // least)}."
             )
-        shard = cls(source, torch.arange(len(source)), sum(sizes), comm.rank, comm.size, batch_size, seed, dtype)
+        members = (
+            sharding.make_range(0, len(source))
+            if _is_stream(source) or has_computed_order(source)
+            else torch.arange(len(source))
+        )
+        shard = cls(source, members, sum(sizes), comm.rank, comm.size, batch_size, seed, dtype)
         return replace(shard, ordered=_is_stream(source), largest=most)
 
     def redistribute(self, dead: frozenset[int]) -> "Shard":
@@ -144,7 +149,7 @@ class Shard:
             _assign_examples(self.source, self.total, rank, self.size, self.seed) for rank in (self.rank, *sorted(dead))
         )
         members = concatenate([original, *(rows[position :: len(alive)] for rows in others)])
-        members = members.sort().values if self.ordered and isinstance(members, Tensor) else members
+        members = members[torch.arange(len(members))].sort().values if self.ordered else members
         return replace(
             self, source=self.whole or self.source, members=members, whole=None, adopted=len(members) - len(original)
         )
@@ -168,12 +173,12 @@ class Shard:
         steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
         source, computed = get_epoch_rows(epoch, self.source), has_computed_order(self.source)
         order: Indices = (
-            torch.arange(len(self))
+            sharding.make_range(0, len(self))
             if self.ordered
             else sharding.shuffle_shard(len(self), epoch, self.rank, self.seed, computed=computed)
         )
         # Prefetching stalls between two blocks.
-        block = steps if isinstance(source, PrefetchingRows) and not computed else sharding.BLOCK_STEPS
+        block = steps if isinstance(source, PrefetchingRows) and isinstance(order, Tensor) else sharding.BLOCK_STEPS
         for indices in iter_blocks(self.members, order, steps, start, block):
             yield from self.read_batches(source, indices)
 
@@ -238,3 +243,11 @@ class Shard:
     of = for_rank  # deprecated
     own = from_local_data  # deprecated
     taken = batch_at  # deprecated
+
+
+def find_stream_position(shard: Shard, epoch: int, done: int) -> int:
+    """Return the position in its stream of the first item that `shard` reads after `done` batches of `epoch`."""
+    steps = -(-len(shard) // shard.batch_size) if shard.adopted else shard.steps
+    size, larger = divmod(len(shard), steps)
+    row = shard.members[torch.tensor([done * size + min(done, larger)], device="cpu")]
+    return epoch * len(shard.source) + int(row)

@@ -38,7 +38,7 @@ from anabranch.strategies.monitor import (
 )
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import UNTIL_END, BySteps, EpochLog, Stopping
-from anabranch.strategies.task_state import CheckpointState, Intervals, Scope, Snapshot, Tally
+from anabranch.strategies.task_state import CheckpointState, Intervals, Scope, Snapshot, StreamPosition, Tally
 from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
@@ -118,6 +118,7 @@ class Task:
         self._pools = False
         self._figures: dict[str, float] = {}
         self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
+        self._stream = StreamPosition(shard, self._restored.tensors)
         self._edits = CallbackEdits(objective, self._state.optimizers)
         on_step: Callable[[Step], None] = self._monitor.on_step
         self._hooks = self._journal.list_leader_hooks()
@@ -448,7 +449,8 @@ class Task:
     def _save_mid_epoch(self, comm: Communicator, done: int, signal_number: int) -> None:
         self.check_finite()
         if self._journal.needs_state():
-            state = self.state()
+            self._settle()
+            state = self._collect_state(done)
             tensors = state.tensors | self._state.collect_within_epoch(self._tally)
             scopes = self._state.get_scopes(tensors)
             self._monitor.save(replace(state, tensors=tensors, position=done, scopes=scopes), comm)
@@ -605,7 +607,10 @@ class Task:
         """
         if settle:
             self._settle()
-        tensors = self._state.collect()
+        return self._collect_state(0)
+
+    def _collect_state(self, done: int) -> TaskState:
+        tensors = self._state.collect() | self._stream.collect(self.shard, self.epoch, done)
         scopes = self._state.get_scopes(tensors)
         return TaskState(tuple(self.errors), self._log.steps, tensors, self._log.stop_requested, scopes=scopes)
 

@@ -10,10 +10,13 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_tensors
-from anabranch.errors import CheckpointError, unknown_name
+from anabranch.data.wrapped_rows import get_stream
+from anabranch.errors import CheckpointError, UsageError, unknown_name
+from anabranch.models import extra_state
 from anabranch.objectives.base import Objective
 from anabranch.objectives.wrapped import Wrapped
 from anabranch.optim import FlatOptimizer
+from anabranch.strategies.shard import Shard, find_stream_position
 from anabranch.types import Step
 
 _READ_INTERVAL = 100  # steps
@@ -127,6 +130,7 @@ CORRECTION = "correction."
 _BEST = "best."
 _WITHIN_EPOCH = "within the epoch."
 _STATE = "state."
+_STREAM = "stream position"
 _OPTIMIZER = "optimizer."
 
 Scope = Literal["replicated", "per rank", "sharded"]
@@ -266,6 +270,34 @@ class CheckpointState:
             state = saved.get(f"noise.{number}")
             if state is not None and state.shape == stream.get_state().shape:  # another device has another generator
                 stream.set_state(state)
+
+
+class StreamPosition:
+    """The place of a rank in its stream of examples, which a checkpoint stores if the stream has a state.
+
+    Args:
+        shard: The rank's examples, from a stream or not.
+        restored: The tensors of the checkpoint from which the task resumes; empty for a new task.
+    """
+
+    def __init__(self, shard: Shard, restored: Mapping[str, Tensor]) -> None:
+        self._stream = get_stream(getattr(shard, "source", None))  # A user's own loop has no source.
+        if self._stream is not None:
+            saved = restored.get(_STREAM)
+            self._stream.start_training(None if saved is None else extra_state.decode(saved, torch.device("cpu")))
+
+    def collect(self, shard: Shard, epoch: int, done: int) -> dict[str, Tensor]:
+        """Return the tensors for a checkpoint after `done` batches of `epoch`."""
+        if self._stream is None or not len(shard):
+            return {}
+        if (bookmark := self._stream.make_bookmark(find_stream_position(shard, epoch, done))) is None:
+            return {}
+        try:
+            # Model-parallel checkpoints would mistake a 1-D tensor for weights.
+            return {_STREAM: extra_state.encode(_STREAM, bookmark).view(1, 1, -1)}
+        except UsageError as error:
+            self._stream.give_up(f"it holds a {error.__context__}, which would need pickle")
+            return {}
 
 
 class Snapshot:

@@ -121,7 +121,10 @@ class _Probe:
         is_lazy = isinstance(train, LazyExamples)
         self._is_stream = is_lazy and getattr(train, "is_stream", False)
         self._stored = None if getattr(train, "variable_targets", False) else train.labels
-        self.scanned = min(len(train), STREAM_SCAN_LENGTH) if self._is_stream else len(train)
+        self._is_partial = self._is_stream or not train.holds_labels
+        self.scanned = min(len(train), STREAM_SCAN_LENGTH) if self._is_partial else len(train)
+        if not train.holds_labels:
+            self._stored = _labels_of(self._take(*range(self.scanned)))
         self._read_labels: dict[int, Tensor] = {}
         function = getattr(loss, "function", None) or loss
         self._options = getattr(function, "keywords", {})  # of a partial
@@ -163,7 +166,7 @@ class _Probe:
         # Examples that have not been read may be padded or differ in length. On a GPU, a module that cannot take
         # the label -100 would end the process, so it is tried only on models of transformers.
         may_try = self._parameter.is_cpu or hasattr(self._module, "main_input_name")
-        is_open = self._stored is None or (self._is_stream and chunks[0].ndim > 1)
+        is_open = self._stored is None or (self._is_partial and chunks[0].ndim > 1)
         if is_open and is_integer and chunks[0].is_signed() and may_try:
             return LabelCounter(next(iter(declared), IGNORED_LABEL), is_masked=False), False
         return None

@@ -1,13 +1,17 @@
 """Warnings about a run that is too short for its schedule or its strategy to have the intended effect."""
 
-from anabranch.errors import flag
+from anabranch.errors import flag, spell_options
 from anabranch.strategies import Stopping, Strategy
 from anabranch.strategies.declaration import declares_exchange, exchange_of, rule_of
 from anabranch.strategies.stopping import BySteps
 from anabranch.training.config.checks import get_model_defaults, trains_by_steps
 from anabranch.training.config.schema import Config
-from anabranch.utils.formatting import format_count
+from anabranch.training.language import get_context
+from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
 from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
+
+_LONG_RUN_STEPS = 10_000
 
 
 def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, steps_per_epoch: int) -> None:
@@ -15,6 +19,8 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
     if isinstance(stopping, BySteps):
         stopping = stopping.with_epoch_length(steps_per_epoch)
         _warn_about_steps(config, strategy, stopping)
+    if config.model.description.is_language_model and config.training.max_steps is None:
+        _log_length(config, stopping.limit, steps_per_epoch)
     rule = rule_of(strategy)
     default = get_model_defaults(config).training.schedule
     if stopping.limit == 1 and rule and not rule.is_per_update and rule.schedule not in ("constant", default):
@@ -28,6 +34,18 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
             f"The {rule.schedule} schedule has no effect in a single epoch, because it changes the learning rate only "
             f"between epochs. {remedy}"
         )
+
+
+def _log_length(config: Config, epochs: int, steps_per_epoch: int) -> None:
+    """Say how long a language model will train, since one epoch of a corpus can take months."""
+    steps, training = epochs * steps_per_epoch, config.training
+    examples = (training.batch_size or 1) * training.accumulate * config.parallel.workers
+    tokens = steps * examples * get_context(config.model.description)
+    length = f"Training takes {format_count(epochs, 'epoch')}: {format_count(steps, 'step')}, about {tokens:,} tokens."
+    if steps >= _LONG_RUN_STEPS and trains_by_steps(config.capabilities()):
+        length += f" Pass {flag('max_steps')} for a shorter run."
+    for line in wrap_lines(spell_options(length), COLUMNS):
+        logger.info(line)
 
 
 def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> None:

@@ -41,7 +41,7 @@ GENERAL = {
 }
 # The options that only the page of a general topic adds.
 ADVANCED = {
-    "data": "categorical numeric header log-target sample-weight classes binarise augment rules",
+    "data": "categorical numeric header token-dtype log-target sample-weight classes binarise augment rules",
     "training": "defaults warm-up warm-up-steps early-momentum early-epochs decay penalty stop tolerance matmul",
     "distributed": "dirichlet-prior allreduce data-servers",
     "run": "preset test-each-epoch",

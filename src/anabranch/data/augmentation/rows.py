@@ -16,8 +16,10 @@ from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.dataset import Dataset, check_channels_first, infer_image_shape
 from anabranch.data.examples import CHUNK_ROWS, Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.lazy.streams import Stream
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tensors import Array
+from anabranch.data.wrapped_rows import get_stream
 from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory, smooth_noise, warp
 from anabranch.seeding import derive_item_seeds, derive_seed
@@ -159,6 +161,11 @@ class AugmentedExamples:
     def is_stream(self) -> bool:
         """Whether the images come from a stream and should be read in order."""
         return isinstance(self.examples, LazyExamples) and self.examples.is_stream
+
+    @property
+    def stream(self) -> Stream | None:
+        """The stream that the images come from, if any."""
+        return get_stream(self.examples)
 
     def in_epoch(self, epoch: int) -> "AugmentedExamples":
         """Return a view that applies the random transforms of `epoch`."""

@@ -113,7 +113,7 @@ def inspect_token_files(paths: Sequence[Path], dtype: TokenDtype | None, vocabul
     guesses = {path: _guess_dtype(_sample_bytes(path), vocabulary) for path in pick_evenly(raw, _SAMPLED_FILES)}
     evident = {guess[0]: path for path, guess in guesses.items() if guess}
     if dtype:
-        chosen, reason = str(dtype), f"as {flag('token_dtype')} says"
+        chosen, reason = str(dtype), "as --token-dtype says"
         for name, path in evident.items():
             if np.dtype(name).itemsize != np.dtype(dtype).itemsize:
                 notice(f"{path} is read as {dtype}, but a sample of it looks like {name}. Check {flag('token_dtype')}.")
@@ -126,7 +126,7 @@ def inspect_token_files(paths: Sequence[Path], dtype: TokenDtype | None, vocabul
     else:
         usual = "uint16" if vocabulary <= 1 << 16 else "uint32", "the usual type for this vocabulary"
         chosen, reason = next(filter(None, guesses.values()), usual)
-        reason += f"; {flag('token_dtype')} sets another"
+        reason += "; --token-dtype sets another type"
     return [file or _make_raw_layout(path, chosen, reason) for path, file in stated.items()]
 
 

@@ -9,11 +9,18 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
 from anabranch.data.lazy.samples import Sample
+from anabranch.data.lazy.streams import Stream
 from anabranch.data.lazy.torch_datasets import STREAM_SCAN_LENGTH, ItemSource, StreamSource
 from anabranch.data.tensors import Array, feature_tensor, tensor_of
 from anabranch.errors import DataError
 from anabranch.types import Batch
 from anabranch.utils.formatting import format_count
+
+MAX_SCANNED_TOKENS = 1 << 22
+"""The number of token ids above which a dataset of token sequences is neither scanned nor has its labels held."""
+
+# Higher than for a named model's files, because smaller datasets must keep the order that they have always had.
+_MAX_STORED_ORDER = 1 << 23
 
 
 class Source(Protocol):
@@ -36,6 +43,7 @@ class LazyArray(np.ndarray[Any, Any]):
     multi_input: bool
     variable_targets: bool = False  # Whether the shape of the targets varies from batch to batch.
     description: str = ""  # See `LazyExamples`.
+    is_corpus: bool = False  # See `LazyExamples`.
 
     @classmethod
     def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, multi_input: bool) -> "LazyArray":
@@ -61,6 +69,7 @@ class LazyArray(np.ndarray[Any, Any]):
             reads_targets=labels is not None,
             variable_targets=self.variable_targets,
             description=self.description,
+            is_corpus=self.is_corpus,
         )
 
 
@@ -76,6 +85,7 @@ class LazyExamples(Examples):
         reads_targets: Whether targets are also read from the source, rather than from `labels`.
         variable_targets: Whether targets keep the shape and dtype in which the source returns them.
         description: What an example consists of, such as "token sequences", if its width does not count features.
+        is_corpus: Whether the examples are token sequences that are too many to scan. Their labels are not held.
     """
 
     source: Source = field(kw_only=True)
@@ -83,11 +93,27 @@ class LazyExamples(Examples):
     reads_targets: bool = True
     variable_targets: bool = False
     description: str = ""
+    is_corpus: bool = False
 
     @property
     def is_stream(self) -> bool:
         """Whether the examples come from a stream and should be read in order."""
         return isinstance(self.source, StreamSource)
+
+    @property
+    def stream(self) -> Stream | None:
+        """The stream that the examples come from, if any."""
+        return self.source.stream if isinstance(self.source, StreamSource) else None
+
+    @property
+    def has_computed_order(self) -> bool:
+        """Whether these are so many token sequences that their random order is computed instead of stored."""
+        return self.is_corpus and len(self) > _MAX_STORED_ORDER and self.can_split
+
+    @property
+    def holds_labels(self) -> bool:
+        """Whether `labels` has the values of the labels, and not only their shape and dtype."""
+        return not self.is_corpus
 
     @property
     def is_collated(self) -> bool:
@@ -124,8 +150,8 @@ class LazyExamples(Examples):
 
     def subset(self, index: Tensor) -> Examples:
         """Return a lazily loaded view of the examples selected by the int64 tensor `index`."""
-        labels, origin = self.labels, self.origin and self.origin.select(index)
-        return replace(self, rows=self._rows(index), labels=None if labels is None else labels[index], origin=origin)
+        origin = self.origin and self.origin.select(index)
+        return replace(self, rows=self._rows(index), labels=self.select_labels(index), origin=origin)
 
     def _read_targets(self, sample: Sample, index: Tensor, dtype: torch.dtype) -> Tensor | None:
         if self.labels is None:
@@ -173,14 +199,35 @@ def _check_input(tensor: Tensor, rows: Tensor, *, collated: bool) -> None:
         )
 
 
+def is_corpus(sample: Sample, count: int) -> bool:
+    """Return whether `count` examples like those of the batch `sample` are a large corpus of token sequences."""
+    first, target = sample.inputs[0], sample.target
+    if first.ndim != 2 or first.shape[1] < 2 or any(array.dtype.kind not in "biu" for array in sample.inputs):
+        return False
+    has_token_labels = target is not None and target.dtype.kind in "iu" and target.shape[1:] == first.shape[1:]
+    is_sequence = has_token_labels or (target is None and first.dtype.itemsize > 1)
+    return is_sequence and count * first.shape[1] > MAX_SCANNED_TOKENS
+
+
+def make_corpus(source: Source, sample: Sample, dtype: Any) -> tuple[LazyArray, Array | None]:
+    """Return placeholders for the features and labels of a corpus, whose first batch is `sample`."""
+    features, target = make_placeholder(source, sample, dtype), sample.target
+    features.is_corpus = True
+    if target is None:
+        return features, None
+    return features, np.broadcast_to(np.zeros((), target.dtype), (len(source), *target.shape[1:]))
+
+
 def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
     """Scan the items of a PyTorch dataset to validate them and collect their labels.
 
-    Return a placeholder array for the features, and the labels.
+    Return a placeholder array for the features, and the labels. Of a corpus, only the first items are read.
     """
     first_batch, dtypes, targets = None, set[Any](), list[Array]()
     for rows, sample in items.blocks():
         first_batch = first_batch or sample
+        if items.collate is None and rows[-1] + 1 >= STREAM_SCAN_LENGTH and is_corpus(first_batch, len(items)):
+            return make_corpus(items, first_batch, np.result_type(*dtypes, sample.inputs[0].dtype))
         for array in sample.inputs:
             _check_input(tensor_of(array, "the data"), torch.from_numpy(rows), collated=items.collate is not None)
         dtypes.add(sample.inputs[0].dtype)

@@ -8,8 +8,9 @@ import numpy as np
 
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.samples import Sample, check_same_structure, merge_samples, sample_of
+from anabranch.data.lazy.streams import Stream
 from anabranch.data.tensors import Array
-from anabranch.errors import DataError, UsageError
+from anabranch.errors import DataError
 from anabranch.seeding import derive_item_seeds, derive_seed, private_generators, seed_global_generators
 from anabranch.utils.status import with_progress
 
@@ -123,7 +124,14 @@ class StreamSource(ItemSource):
     """
 
     length: int = 0
-    _readers: list["_Reader"] = field(default_factory=list)
+    _shared: list[Stream] = field(default_factory=list)  # Copies with another collate function read the same stream.
+
+    @property
+    def stream(self) -> Stream:
+        """The items of the dataset by position."""
+        if not self._shared:
+            self._shared.append(Stream(self.dataset, derive_seed(self.seed, _STREAM), self.data_name))
+        return self._shared[0]
 
     def __len__(self) -> int:
         return self.length
@@ -139,62 +147,7 @@ class StreamSource(ItemSource):
         Reading an earlier position starts a new iterator.
         """
         positions = epoch * self.length + rows
-        order = np.argsort(positions)
-        reader = self._reader_before(int(positions[order[0]]))
         with private_generators(derive_seed(self.seed, _STREAM, int(positions[0]))):
-            items = {position: reader.at(position) for position in positions[order].tolist()}
+            increasing = np.unique(positions).tolist()
+            items = dict(zip(increasing, self.stream.read(increasing), strict=True))
             return self.batch([items[position] for position in positions.tolist()], rows)
-
-    def _reader_before(self, position: int) -> "_Reader":
-        """Return the stream iterator that is closest to `position` without being past it, opening one if needed."""
-        near = [reader for reader in self._readers if reader.place <= position]
-        if near:
-            return max(near, key=lambda reader: reader.place)
-        self._readers.append(reader := _Reader(self.dataset, derive_seed(self.seed, _STREAM), self.data_name))
-        return reader
-
-
-class _Reader:
-    """A forward-only cursor over an iterable dataset, which restarts the dataset when it is exhausted.
-
-    Attributes:
-        place: Position of the next item.
-    """
-
-    def __init__(self, dataset: Any, seed: int, data_name: str) -> None:
-        self.place = 0
-        self._items = self._cycle(dataset, seed, data_name)
-
-    def at(self, position: int) -> Any:
-        """Advance the iterator to `position` and return the item there.
-
-        The iterator must not have passed `position` yet.
-        """
-        while True:
-            item = next(self._items)
-            self.place += 1
-            if self.place > position:
-                return item
-
-    def _cycle(self, dataset: Any, seed: int, data_name: str) -> Iterator[Any]:
-        while True:
-            before = self.place
-            seed_global_generators(self._seed(seed))
-            items = iter(dataset)
-            if items is dataset:
-                raise UsageError(
-                    f"Cannot restart {data_name}, because its __iter__ returns self. Return a new iterator on "
-                    "each call, for example by using yield."
-                )
-            while True:
-                seed_global_generators(self._seed(seed))
-                try:
-                    item = next(items)
-                except StopIteration:
-                    break
-                yield item
-            if self.place == before:
-                raise DataError(f"No examples in {data_name}. Provide at least one.")
-
-    def _seed(self, seed: int) -> int:
-        return int(derive_item_seeds(seed, np.array([self.place]))[0])

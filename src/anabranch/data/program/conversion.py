@@ -11,7 +11,14 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.lazy.columns import Columns
-from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray, make_placeholder, scan_items
+from anabranch.data.lazy.lazy_dataset import (
+    ArraySource,
+    LazyArray,
+    is_corpus,
+    make_corpus,
+    make_placeholder,
+    scan_items,
+)
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, merge_samples, sample_of
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
@@ -63,7 +70,13 @@ def arrays_from_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[A
         mapped: Whether memory-mapped features stay mapped even if they are small.
     """
     labels = None if y is None else array_of(y)
-    if isinstance(x, Mapping) or (isinstance(x, tuple) and _is_multi_input(x, labels)):
+    is_multi_input = isinstance(x, Mapping) or (isinstance(x, tuple) and _is_multi_input(x, labels))
+    if mapped and _is_mapped(x if y is None else y) and (is_multi_input or isinstance(x, np.ndarray)):
+        sample = sample_of((x, labels), data_name)
+        lengths = {array.shape[:1] for array in (*sample.inputs, *([] if labels is None else [labels]))}
+        if len(lengths) == 1 and sample.inputs[0].ndim and is_corpus(sample, len(sample.inputs[0])):
+            return make_corpus(ArraySource(sample), sample, sample.inputs[0].dtype)
+    if is_multi_input:
         return _in_memory(sample_of((x, labels), data_name), data_name)
     if _is_mapped(x) and (mapped or x.nbytes > MAP_ABOVE_BYTES) and x.ndim > 1:
         columns = ArraySource(Sample((x,), {}))
@@ -124,7 +137,9 @@ def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[A
     placeholder = LazyArray.of(
         _unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, multi_input=True
     )
+    placeholder.is_corpus = isinstance(x, LazyArray) and x.is_corpus
     placeholder.variable_targets = any(isinstance(part, LazyArray) and part.variable_targets for part in (x, others))
+    placeholder.is_corpus &= not placeholder.variable_targets
     return placeholder, np.zeros(len(x), np.float32) if placeholder.variable_targets and y is not None else y
 
 
