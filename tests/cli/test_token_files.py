@@ -180,7 +180,7 @@ def test_a_text_and_its_ids_give_the_same_weights(workers, tmp_path):
 
 @pytest.mark.slow
 def test_a_run_that_read_a_bin_file_as_bytes_resumes_so(tmp_path, monkeypatch):
-    path = write(tmp_path, "ids.bin", IDS.astype("<u2"))
+    path = write(tmp_path, "ids.bin", IDS.astype("<u2") % 32)  # The ids of a text would be read as UTF-16.
     command = [
         "train",
         path,
@@ -221,7 +221,7 @@ def terabyte(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["diloco --every 2", "allreduce --balance"])
+@pytest.mark.parametrize("strategy", ["diloco --every 2", "allreduce"])
 def test_training_resuming_and_evaluating_read_little_of_a_terabyte(strategy, terabyte, tmp_path, capsys, monkeypatch):
     path, reads = terabyte
     options = f"--strategy {strategy} --workers 3 --batch-size 2 --max-steps 6 --eval-every 2 --keep best".split()

@@ -65,6 +65,11 @@ class ComputedIndices:
 Indices = Tensor | ComputedIndices
 
 
+def materialize(indices: Indices) -> Tensor:
+    """Return `indices` as a tensor."""
+    return indices if isinstance(indices, Tensor) else indices[torch.arange(len(indices), device="cpu")]
+
+
 def make_range(start: int, stop: int, step: int = 1) -> Indices:
     """Return `torch.arange(start, stop, step)`, or an equal sequence that takes no memory if it is long."""
     if len(span := range(start, stop, step)) <= MAX_STORED_ORDER:

@@ -16,6 +16,7 @@ from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_tensors
 from anabranch.data import Examples
 from anabranch.data.examples import Rows
+from anabranch.data.sharding import materialize
 from anabranch.data.sketch import ROWS, Fingerprint, compute_fingerprint
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import wrap_rows
@@ -147,7 +148,7 @@ class Workers:
         if self.sizes:
             return replace(Shard.from_local_data(rows, comm, self.sizes, batch, seed, dtype), ordered=not self.shuffle)
         shard = Shard.for_rank(rows, comm, batch, seed, dtype)
-        return shard if self.shuffle else replace(shard, members=shard.members.sort().values, ordered=True)
+        return shard if self.shuffle else replace(shard, members=materialize(shard.members).sort().values, ordered=True)
 
     def choose_threads(self, model: nn.Module, batch: int) -> int:
         """Return the number of threads that suits the model and batch size, at most `torch.get_num_threads()`."""

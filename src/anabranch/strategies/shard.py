@@ -149,7 +149,7 @@ class Shard:
             _assign_examples(self.source, self.total, rank, self.size, self.seed) for rank in (self.rank, *sorted(dead))
         )
         members = concatenate([original, *(rows[position :: len(alive)] for rows in others)])
-        members = members[torch.arange(len(members))].sort().values if self.ordered else members
+        members = sharding.materialize(members).sort().values if self.ordered else members
         return replace(
             self, source=self.whole or self.source, members=members, whole=None, adopted=len(members) - len(original)
         )

@@ -20,6 +20,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset, Examples
 from anabranch.data.examples import Rows
+from anabranch.data.sharding import materialize
 from anabranch.data.wrapped_rows import EpochVaryingRows, WrappedRows
 from anabranch.kernels import sample_per_example
 from anabranch.models import DBN, RBM
@@ -168,7 +169,7 @@ def pretrain(
     layer's objective before training. If `likelihood_monitor` has a validation set, the stopping criterion uses the
     validation log-likelihood.
     """
-    rows = shard.members
+    rows = materialize(shard.members)
     for number, rbm in enumerate(dbn.layers):
         name = layer_name(number, rbm)
         if not journal.is_finished(name):
@@ -239,7 +240,7 @@ def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | No
             shard, source=HiddenActivations(shard.source, rbm, seed), whole=all_activations if shard.whole else None
         )
     out = torch.empty(len(shard), rbm.hidden, dtype=shard.dtype)
-    row_indices = shard.members if rows is None else rows
+    row_indices = materialize(shard.members) if rows is None else rows
     for number, batch in enumerate(shard.in_order(CHUNK, rbm.weight.dtype)):
         chunk_rows = slice(number * CHUNK, (number + 1) * CHUNK)
         out[chunk_rows] = all_activations.compute_activations(batch.x, row_indices[chunk_rows])
