@@ -107,3 +107,13 @@ def test_blocks_are_the_batches_of_tensor_split(start):
     members, order = torch.arange(100, 147), torch.arange(47).flip(0)
     found = [batch.tolist() for block in iter_blocks(members, order, 10, start, 3) for batch in block]
     assert found == [batch.tolist() for batch in members[order].tensor_split(10)[start:]]
+
+
+@pytest.mark.slow
+def test_a_long_stream_of_tokens_holds_neither_labels_nor_positions():
+    class Endless(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return map(Sequences(0).__getitem__, range(10**12))
+
+    options = OPTIONS | {"steps_per_epoch": 10**9, "test": Sequences(8)}
+    assert anabranch.fit(Bigram(), Endless(), **options).test_loss > 0

@@ -1,5 +1,6 @@
 """A stream with `state_dict` resumes by seeking, and gives the weights of the same items in a plain stream."""
 
+import json
 import random
 import signal
 import threading
@@ -194,3 +195,12 @@ def test_simulated_workers_replay_a_dataset_whose_iterators_share_one_state(tmp_
 def test_a_plain_stream_is_replayed(tmp_path):
     train(Plain(), tmp_path, stop=STOP // 48)
     assert torch.equal(train(Plain(), tmp_path)[0], train(Plain())[0])
+
+
+def test_a_run_that_stored_no_values_of_its_stream_still_resumes(tmp_path):
+    wanted, _ = train(Continuing())
+    train(Continuing(), tmp_path, stop=10)
+    record = json.loads((tmp_path / "data.json").read_text())
+    del record["sketch"]["values"][:2]
+    (tmp_path / "data.json").write_text(json.dumps(record))
+    assert torch.equal(train(Continuing(), tmp_path)[0], wanted)

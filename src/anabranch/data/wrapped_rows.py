@@ -50,7 +50,7 @@ def get_stream(rows: object) -> "Stream | None":
 
 
 def has_computed_order(rows: Rows) -> bool:
-    """Return whether `rows` are so many that their random order must be computed instead of stored."""
+    """Return whether the random order of `rows` is computed, because it is too large to store."""
     return getattr(rows, "has_computed_order", False)
 
 

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
+from anabranch.data.sharding import materialize
 from anabranch.errors import UsageError, flag
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.planning.memory import MemoryMeter
@@ -169,7 +170,7 @@ class _Shard(Shard):
     """A shard that repeats its first row, so that long rounds are simulated quickly."""
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:  # noqa: ARG002
-        return repeat(self.source.take(self.members[:1], self.dtype), self.steps - start)
+        return repeat(self.source.take(materialize(self.members[:1]), self.dtype), self.steps - start)
 
 
 class _Task(Task):

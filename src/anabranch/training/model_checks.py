@@ -68,7 +68,9 @@ def check_user_module(
         if dataset.train.take(torch.arange(1)).inputs:
             remedy = "Add a column 'labels', or pass a collate_fn that creates it."
         raise UsageError(f"{name} needs labels, but {dataset.name} has none. {remedy}")
-    rows = trial_rows(dataset.train) if labels is None else _pick_trial_indices(labels)
+    rows = (
+        trial_rows(dataset.train) if labels is None or not dataset.train.holds_labels else _pick_trial_indices(labels)
+    )
     batch = _place_batch(dataset.train.take(rows, numerics.weight_dtype), numerics.device)
     if original is not None:
         _check_independent(name, module, original, batch, dataset.train.max_batch, loss)

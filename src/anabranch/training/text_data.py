@@ -146,7 +146,7 @@ class Windows:
 
 def read_windows(name: str, config: Config, tokenizer: Tokenizer, reading: TextReading) -> Windows:
     """Read the file or folder `name` as windows on which to evaluate the finished run of `config`."""
-    if not reading.token_files:  # Only a run that read a .bin file as text goes on doing so.
+    if not reading.token_files:  # Only a run that read a .bin file as text continues to do so.
         reading = replace(reading, token_files=format_suffix(Path(config.data.data)) != ".bin")
     return _read(name, name, config, tokenizer, reading)
 

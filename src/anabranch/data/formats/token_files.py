@@ -124,8 +124,8 @@ def inspect_token_files(paths: Sequence[Path], dtype: TokenDtype | None, vocabul
             f"with {flag('token_dtype')}."
         )
     else:
-        usual = "uint16" if vocabulary <= 1 << 16 else "uint32", "the usual type for this vocabulary"
-        chosen, reason = next(filter(None, guesses.values()), usual)
+        default = "uint16" if vocabulary <= 1 << 16 else "uint32", "the usual type for this vocabulary"
+        chosen, reason = next(filter(None, guesses.values()), default)
         reason += "; --token-dtype sets another type"
     return [file or _make_raw_layout(path, chosen, reason) for path, file in stated.items()]
 

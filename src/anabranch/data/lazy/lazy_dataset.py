@@ -107,7 +107,7 @@ class LazyExamples(Examples):
 
     @property
     def has_computed_order(self) -> bool:
-        """Whether these are so many token sequences that their random order is computed instead of stored."""
+        """Whether the random order of the examples is computed, because the corpus is too large to store it."""
         return self.is_corpus and len(self) > _MAX_STORED_ORDER and self.can_split
 
     @property

@@ -262,8 +262,8 @@ class Stream:
         if self.can_rewind and near is not self._active and self._active:
             self._mark(self._active)  # Readers take turns with the one position that such a dataset has.
         bookmark = _find_latest(self._bookmarks, position)
-        if bookmark and (near is None or near.place < bookmark.place) and (found := self._resume(bookmark)):
-            self._readers.append(near := found)
+        if bookmark and (near is None or near.place < bookmark.place) and (resumed := self._resume(bookmark)):
+            self._readers.append(near := resumed)
         elif near is None:
             if self._kind != "plain" and position > _QUIET_REPLAY:
                 notice(
@@ -273,8 +273,8 @@ class Stream:
                 )
             self._readers.append(near := _Reader(self))
         elif self.can_rewind and near is not self._active:
-            own = near.bookmark
-            if not (own and own.place + _CHECKED_ITEMS == near.end and near.seek(own)):
+            paused = near.bookmark
+            if not (paused and paused.place + _CHECKED_ITEMS == near.end and near.seek(paused)):
                 near.replay()
         self._active = near
         return near
