@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import tempfile
 from dataclasses import replace
@@ -15,14 +16,18 @@ from anabranch.api.selection import SplitName
 from anabranch.data import Examples
 from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.formats.json_text import JSON_SUFFIXES
+from anabranch.data.formats.plain_text import ByteTokenizer, Tokenizer
 from anabranch.errors import UsageError, flag
+from anabranch.models.llama import Transformer
+from anabranch.models.llama_export import find_export_obstacle, save_byte_tokenizer, save_transformer
 from anabranch.models.pretrained import PretrainedTokenizer, save_pretrained
+from anabranch.models.transformer import BYTES
 from anabranch.objectives.evaluation.losses import MeanLoss, measure_loss
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import ModelLoss
-from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.data import check_data_unchanged
-from anabranch.training.language import get_context, load_tokenizer
+from anabranch.training.language import get_context, get_vocabulary, load_tokenizer
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import check_data_exists
 from anabranch.training.text_data import get_text_reading, load_text_data, read_windows
@@ -30,37 +35,83 @@ from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
+_IDS = re.compile(r"\[? *[0-9]{1,20}([ ,]+[0-9]{1,20})* *\]?")
+
 
 def generate_texts(
-    trained: TrainedRun, prompt: str, *, count: int, length: int | None, temperature: float, rng: torch.Generator
+    trained: TrainedRun, prompt: str | None, *, count: int, length: int | None, temperature: float, rng: torch.Generator
 ) -> list[str]:
     """Return `count` texts, each `prompt` followed by `length` tokens that the run's language model generates.
 
-    `length` defaults to the context length. A `temperature` of 0 always takes the most likely token.
+    `length` defaults to the context length. A `temperature` of 0 always takes the most likely token. For a model
+    without a tokenizer, the prompt and the texts are lists of token ids.
     """
     assert trained.network is not None
     model = trained.config.model.description
-    tokenizer, context = load_tokenizer(model), get_context(model)
-    start = torch.tensor(get_text_reading(trained.folder.read_data_record(), tokenizer).start_tokens, dtype=torch.int64)
-    prompt_tokens = tokenizer.encode(os.fsencode(prompt), "The prompt")
-    if torch.equal(prompt_tokens[: len(start)], start):  # The user has typed the start token.
-        prompt_tokens = prompt_tokens[len(start) :]
-    if not len(start) + len(prompt_tokens):
-        raise UsageError(f"The prompt {prompt!r} has no tokens. Pass some text as --prompt.")
+    context, vocabulary = get_context(model), get_vocabulary(model)
+    if _uses_token_ids(trained, prompt):
+        start, prompt_tokens, decode = torch.empty(0, dtype=torch.int64), _parse_ids(prompt, vocabulary), _format_ids
+    else:
+        # A model that was trained on bytes has never seen the rest of its vocabulary.
+        tokenizer, vocabulary = (load_tokenizer(model), vocabulary) if model.kind == "hf" else (ByteTokenizer(), BYTES)
+        start, prompt_tokens = _encode_prompt(trained, tokenizer, "\n" if prompt is None else prompt)
+        decode = tokenizer.decode
     texts = []
     for _ in range(count):
         tokens = prompt_tokens
         for _ in range(length or context):
             # The last position of a window has no next token, so training never scores it.
             window = torch.cat([start, tokens[max(0, len(tokens) + len(start) + 1 - context) :]])
-            tokens = torch.cat([tokens, _draw_next(trained.network, window, temperature, rng)])
-        texts.append(tokenizer.decode(tokens.tolist()))
+            tokens = torch.cat([tokens, _draw_next(trained.network, window, vocabulary, temperature, rng)])
+        texts.append(decode(tokens.tolist()))
     return texts
 
 
+def _has_tokenizer(trained: TrainedRun) -> bool:
+    """Return whether the text that the model's token ids stand for is known."""
+    path = Path(trained.config.data.data)
+    return trained.config.model.description.kind == "hf" or not (path.suffix in (".npy", ".bin") or path.is_dir())
+
+
+def _uses_token_ids(trained: TrainedRun, prompt: str | None) -> bool:
+    """Return whether `prompt` and its continuation are token ids, and tell the user if the run has no tokenizer."""
+    if _has_tokenizer(trained):
+        return False
+    unknown = "The run was trained on token ids and has no tokenizer"
+    if get_vocabulary(trained.config.model.description) == BYTES and not _IDS.fullmatch(prompt or ""):
+        notice(f"{unknown}. Its {BYTES} tokens are assumed to be bytes. To get ids, pass ids as --prompt.")
+        return False
+    if prompt is not None and not _IDS.fullmatch(prompt):
+        raise UsageError(f'{unknown}. Pass token ids as the prompt, as in --prompt "12 7 3".')
+    notice(f"{unknown}, so the output is token ids{', starting from id 0' * (prompt is None)}.")
+    return True
+
+
+def _parse_ids(prompt: str | None, vocabulary: int) -> Tensor:
+    ids = [int(word) for word in re.findall("[0-9]+", prompt or "0")]
+    if max(ids) >= vocabulary:
+        raise UsageError(f"The prompt has the id {max(ids)}. Use the model's ids, from 0 to {vocabulary - 1}.")
+    return torch.tensor(ids)
+
+
+def _format_ids(tokens: list[int]) -> str:
+    return " ".join(map(str, tokens))
+
+
+def _encode_prompt(trained: TrainedRun, tokenizer: Tokenizer, prompt: str) -> tuple[Tensor, Tensor]:
+    """Return the tokens that start every window of the run, and those of `prompt`."""
+    start = torch.tensor(get_text_reading(trained.folder.read_data_record(), tokenizer).start_tokens, dtype=torch.int64)
+    tokens = tokenizer.encode(os.fsencode(prompt), "The prompt")
+    if torch.equal(tokens[: len(start)], start):  # The user has typed the start token.
+        tokens = tokens[len(start) :]
+    if not len(start) + len(tokens):
+        raise UsageError(f"The prompt {prompt!r} has no tokens. Pass some text as --prompt.")
+    return start, tokens
+
+
 @torch.no_grad()
-def _draw_next(network: nn.Module, tokens: Tensor, temperature: float, rng: torch.Generator) -> Tensor:
-    logits: Tensor = network(tokens[None])["logits"][0, -1].double()
+def _draw_next(network: nn.Module, tokens: Tensor, vocabulary: int, temperature: float, rng: torch.Generator) -> Tensor:
+    logits: Tensor = network(tokens[None])["logits"][0, -1, :vocabulary].double()
     if not temperature:
         return logits.argmax()[None]
     return torch.multinomial(((logits - logits.max()) / temperature).softmax(0), 1, generator=rng)
@@ -110,19 +161,31 @@ def measure_text(trained: TrainedRun, windows: Examples) -> MeanLoss:
     return measure_loss(trained.network, ModelLoss(), batches)
 
 
+def is_exported_as_folder(model: ModelDescription) -> bool:
+    """Return whether transformers can load the language model. Any other is exported as a state dict."""
+    return model.kind == "hf" or (model.shape is not None and find_export_obstacle(model.shape) is None)
+
+
 def export_pretrained(trained: TrainedRun, folder: Path, *, overwrite: bool) -> None:
-    """Write a fine-tuned Hugging Face model and its tokenizer to `folder`, for `from_pretrained`.
+    """Write a language model and its tokenizer, if it has one, to `folder`, for `from_pretrained`.
 
     Unless `overwrite` is true, `folder` must be new or empty, so that no other model is overwritten.
     """
-    tokenizer = PretrainedTokenizer(trained.config.model.description.name)
+    model = trained.config.model.description
+    tokenizer = PretrainedTokenizer(model.name) if model.kind == "hf" else None
     try:
         if not overwrite and folder.exists() and not (folder.is_dir() and not any(folder.iterdir())):
             raise UsageError(f"{folder} already exists. Pass a new or empty directory as --out.")
         make_folder(folder)
         # A failed export must not leave a model that is partly old and partly new.
         with tempfile.TemporaryDirectory(dir=folder, prefix=".partial") as partial:
-            save_pretrained(trained.network, tokenizer, Path(partial))
+            if tokenizer is not None:
+                save_pretrained(trained.network, tokenizer, Path(partial))
+            else:
+                assert isinstance(trained.network, Transformer)
+                save_transformer(trained.network, Path(partial))
+                if _has_tokenizer(trained):
+                    save_byte_tokenizer(Path(partial))
             for file in Path(partial).iterdir():
                 shutil.move(file, folder / file.name)
     except OSError as error:
@@ -132,21 +195,24 @@ def export_pretrained(trained: TrainedRun, folder: Path, *, overwrite: bool) -> 
 def generate_language_loading_code(trained: TrainedRun, path: Path) -> list[str]:
     """Return lines of Python code that load the language model that was exported to `path`."""
     model, location = trained.config.model.description, json.dumps(str(path), ensure_ascii=False)
-    if model.kind == "hf":
+    if is_exported_as_folder(model):
+        has_tokenizer = _has_tokenizer(trained)
         return [
-            "from transformers import AutoModelForCausalLM, AutoTokenizer",
+            "from transformers import AutoModelForCausalLM" + ", AutoTokenizer" * has_tokenizer,
             "",
             f"model = AutoModelForCausalLM.from_pretrained({location})",
-            f"tokenizer = AutoTokenizer.from_pretrained({location})",
+            *[f"tokenizer = AutoTokenizer.from_pretrained({location})"] * has_tokenizer,
         ]
-    sizes = model.transformer
+    sizes, tokens = model.transformer, 'list(b"A")' if _has_tokenizer(trained) else "[0]"
+    names = "llama import Transformer, TransformerShape" if model.shape else "transformer import GPT"
+    gpt = f"GPT(width={sizes.width}, layers={sizes.layers}, heads={sizes.heads}, length={sizes.context})"
     return [
         "import torch",
-        "from anabranch.models.transformer import GPT",
+        f"from anabranch.models.{names}",
         "from safetensors.torch import load_file",
         "",
-        f"model = GPT(width={sizes.width}, layers={sizes.layers}, heads={sizes.heads}, length={sizes.context})",
+        f'model = Transformer(TransformerShape.parse("{model}"))' if model.shape else f"model = {gpt}",
         *["model = model.double()"] * (trained.config.training.precision == "float64"),
         f"model.load_state_dict(load_file({location}))",
-        'logits = model.eval()(torch.tensor([list(b"A")]))["logits"]',
+        f'logits = model.eval()(torch.tensor([{tokens}]))["logits"]',
     ]

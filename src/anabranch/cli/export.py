@@ -15,24 +15,25 @@ from anabranch.api.export import (
     generate_loading_code,
     get_exportable_network,
 )
-from anabranch.api.language import export_pretrained, generate_language_loading_code
+from anabranch.api.language import export_pretrained, generate_language_loading_code, is_exported_as_folder
 from anabranch.api.loading import TrainedRun, get_raw_input_dtype, load_preprocessing, load_trained_run
 from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path
 from anabranch.data import Preparation, Scale
 from anabranch.data.tables.encoding import is_typed
 from anabranch.errors import UsageError
+from anabranch.models.llama_export import find_export_obstacle
 from anabranch.models.state import state_tensors
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.formatting import COLUMNS, format_name_list, wrap_lines
-from anabranch.utils.notices import reporting_replaced
+from anabranch.utils.notices import notice, reporting_replaced
 from anabranch.utils.output import print_line
 from anabranch.utils.tensorfile import serialize_tensors
 
 DESCRIPTION = f"""\
 A classifier maps inputs to logits. A DBN without a classifier becomes an encoder that maps inputs to the activations of
-its top hidden layer. A fine-tuned hf:NAME becomes a directory that from_pretrained reads. ONNX needs an extra:
-{ONNX_INSTALL_COMMAND}.
+its top hidden layer. A transformer:SIZES or a fine-tuned hf:NAME becomes a directory that from_pretrained reads. ONNX
+needs an extra: {ONNX_INSTALL_COMMAND}.
 """
 
 Format = Literal["safetensors", "onnx"]
@@ -59,7 +60,7 @@ class Arguments:
     Default: raw for tables and regression, otherwise scaled."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """Output file, replaced if it exists. Default: exported.safetensors or exported.onnx in the run directory.
-    For hf:NAME, a new directory. Default: RUN/exported."""
+    For transformer:SIZES and hf:NAME, a new directory. Default: RUN/exported."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -109,10 +110,13 @@ def _export_language_model(options: Arguments, trained: TrainedRun) -> None:
     reject_options(options, ("inputs",), trained)
     if options.format == "onnx":
         raise UsageError("A language model cannot be exported as ONNX. Remove --format onnx.")
-    if trained.config.model.description.kind == "hf":
+    model = trained.config.model.description
+    if is_exported_as_folder(model):
         path = trained.folder.path / "exported" if options.out is None else Path(options.out)
         export_pretrained(trained, path, overwrite=options.out is None)
     else:
+        if model.shape:
+            notice(f"The model is exported as a state dict, because {find_export_obstacle(model.shape)}.")
         path = resolve_output_path(options.out, trained, "exported.safetensors")
         make_folder(path.parent)
         with reporting_replaced(path):

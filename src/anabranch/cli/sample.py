@@ -72,7 +72,7 @@ class Arguments:
     temperatures: int = 1
     """Number of temperatures for parallel tempering. Swaps with hotter chains help a chain move between modes."""
     prompt: Annotated[str | None, tyro.conf.arg(metavar="TEXT")] = None
-    """Text that a language model continues. Default: a line break."""
+    """Text that a language model continues, or token ids if it has no tokenizer. Default: a line break, or id 0."""
     length: Annotated[int | None, tyro.conf.arg(metavar="TOKENS")] = None
     """Number of tokens that a language model generates. Default: its context length."""
     temperature: float = 1.0
@@ -166,7 +166,7 @@ def _sample_text(options: Arguments, trained: TrainedRun) -> None:
     use_threads(trained.config)
     texts = generate_texts(
         trained,
-        "\n" if options.prompt is None else options.prompt,
+        options.prompt,
         count=options.count or 1,
         length=options.length,
         temperature=options.temperature,

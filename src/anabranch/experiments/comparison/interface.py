@@ -203,7 +203,7 @@ def compare(
         test: Test data, as in `fit`.
         validation: Data on which learning rates are tuned. Default: `validation_fraction` of the training set.
         loss: Loss function, as in `fit`.
-        workers: Number of workers for each strategy.
+        workers: Number of workers for each strategy. With the option `sites`, the default is one per site.
         out: Output directory. Repeating a call with the same directory resumes it. Default: a new directory in `runs`.
         progress: Whether to print progress.
         **options: Any other option of `anabranch compare`, such as `epochs=5` or `cluster="ethernet-1g"`, and these

@@ -2,11 +2,20 @@
 
 from dataclasses import replace
 
+from anabranch.errors import UsageError
 from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.planning.table import format_bit_rate
 from anabranch.simulation.cluster import Cluster, Placement
 from anabranch.simulation.cluster.customize import get_outermost_link
+from anabranch.utils.fields import DefaultInt
 from anabranch.utils.formatting import format_count, format_duration
+
+
+def with_worker_per_site(options: CompareArguments) -> CompareArguments:
+    """Return `options` with one worker for each of several `--sites`, as in a plan, unless `--workers` is set."""
+    if options.sites and options.sites > 1 and isinstance(options.parallel.workers, DefaultInt):
+        return options.with_options(workers=options.sites)
+    return options
 
 
 def spread_over_link(options: CompareArguments) -> Cluster:
@@ -15,6 +24,8 @@ def spread_over_link(options: CompareArguments) -> Cluster:
     Workers fill one node and one site before the next, so a few of them never cross that link. They then get a node
     each, and the sites shrink. An explicit `--nodes` or `--tasks-per-node` is kept.
     """
+    if options.sites and options.sites > 1:
+        return _divide_among_sites(options, options.sites)
     cluster = options.make_cluster()
     if not _has_own_link(options) or _crosses_link(cluster, options):
         return cluster
@@ -25,6 +36,26 @@ def spread_over_link(options: CompareArguments) -> Cluster:
     if nodes.per_site and used <= nodes.per_site:
         nodes = replace(nodes, per_site=-(-used // max(2, nodes.sites)))
     return replace(cluster, nodes=nodes)
+
+
+def _divide_among_sites(options: CompareArguments, sites: int) -> Cluster:
+    """Return the cluster of `options` with the same number of workers at each site."""
+    workers, ranks = options.parallel.workers, _count_ranks(options) // sites
+    if workers % sites:
+        raise UsageError(f"{workers} workers cannot be divided equally among {sites} sites. Change --workers.")
+    if options.nodes is None:
+        capacity = max(1, options.tasks_per_node or options.make_cluster().nodes.devices)
+        per_site = next(count for count in range(-(-ranks // capacity), ranks + 1) if ranks % count == 0)
+        options = replace(options, nodes=sites * per_site)
+    cluster = options.make_cluster()
+    nodes = replace(cluster.nodes, spread=True)
+    per_node = Placement(nodes, ranks * sites, options.tasks_per_node).node_capacity
+    if ranks % per_node:
+        raise UsageError(
+            f"Each site has {format_count(ranks, 'rank')}, which cannot be placed {per_node} to a node. Change "
+            f"{'--tasks-per-node' if options.tasks_per_node else '--nodes'} or --workers."
+        )
+    return replace(cluster, nodes=replace(nodes, per_site=ranks // per_node))  # Unused nodes must not fill a site.
 
 
 def describe_network(cluster: Cluster, options: CompareArguments) -> str:

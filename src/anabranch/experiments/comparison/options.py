@@ -14,6 +14,7 @@ from anabranch.experiments.comparison.terms import (
     Equal,
     check_candidate_options,
 )
+from anabranch.planning.topology import resize_cluster
 from anabranch.simulation.cluster import Cluster, customize_cluster
 from anabranch.training.config.arguments import (
     Arguments,
@@ -31,8 +32,8 @@ from anabranch.utils.launch_info import count_mpi_ranks
 
 STRATEGIES = "allreduce,averaging,downpour,easgd"
 SYNCHRONOUS_STRATEGIES = "allreduce,averaging,diloco"
-"""The default strategies for training by steps or with a torch optimizer, which asynchronous strategies reject."""
-WORKERS = 4
+"""The default strategies where asynchronous ones do not apply: by steps, with a torch optimizer or a language model."""
+WORKERS: int = DefaultInt(4)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,10 +59,17 @@ class CompareArguments(ClusterArguments):
     """Rank by predicted run time only. Nothing is trained or tuned, and no files are written."""
     jobs: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Number of simulated runs to execute in parallel, on one core each. Default: all available cores."""
+    sites: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
+    """Number of sites, among which the nodes and the workers are divided equally.
+    --workers then defaults to one per site. Default: the cluster's sites."""
 
     def make_cluster(self) -> Cluster:
         """Load the simulated cluster, with the changes that the options make to it."""
-        return customize_cluster(self.cluster, **self.cluster_changes)
+        if self.sites is None:
+            return customize_cluster(self.cluster, **self.cluster_changes)
+        cluster = customize_cluster(self.cluster, threads_per_worker=self.threads_per_worker)
+        link = {"bandwidth": self.bandwidth, "latency": self.latency}
+        return resize_cluster(cluster, self.nodes, None, self.sites, link)
 
 
 def default_config() -> Config:
@@ -125,6 +133,9 @@ def check_options(options: CompareArguments) -> None:
             "anabranch compare does not support --model-parallel auto, because automatic planning works only with the "
             "allreduce strategy. Set --model-parallel to the number of ranks per worker."
         )
+    for name in ("sites", "nodes") if options.sites is not None else ():
+        if (count := getattr(options, name)) is not None and count < 1:
+            raise UsageError(f"--{name} must be at least 1, got {count}.")
     if options.parallel.workers < 2:
         raise UsageError(f"A comparison needs at least 2 workers, got {options.parallel.workers}. Increase --workers.")
     if world == "mpi":
@@ -132,7 +143,7 @@ def check_options(options: CompareArguments) -> None:
             raise UsageError(
                 "--cluster and --tasks-per-node apply only to simulation. Remove them, or remove --backend mpi."
             )
-        for name in options.cluster_changes:
+        for name in (*options.cluster_changes, *["sites"] * (options.sites is not None)):
             raise UsageError(f"{flag(name)} applies only to simulation. Remove it, or remove --backend mpi.")
         find_mpirun()
 

@@ -66,8 +66,8 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
     terms, extra_arguments = _reconcile_terms(setup.terms, folder)
     _log_plan(terms)
     network = _log_network(setup)
-    if terms.world == "simulated" and not setup.objects and setup.cluster != options.make_cluster():
-        write_text(folder / "cluster.toml", to_toml(setup.cluster))  # No option of a run can shrink the sites.
+    if terms.world == "simulated" and not setup.objects and (options.sites or setup.cluster != options.make_cluster()):
+        write_text(folder / "cluster.toml", to_toml(setup.cluster))  # No option of a run can change the sites.
         extra_arguments += ["--cluster", str((folder / "cluster.toml").resolve())]
     jobs, planned, flag = options.jobs or count_usable_cores(), _estimate_costs(terms), StopFlag()
     course = ExperimentProgress(console, sample=len(terms.candidates))

@@ -9,7 +9,7 @@ from anabranch.api.inputs import FitInputs
 from anabranch.data import Dataset
 from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError
-from anabranch.experiments.comparison.network import spread_over_link
+from anabranch.experiments.comparison.network import spread_over_link, with_worker_per_site
 from anabranch.experiments.comparison.objects import RunObjects
 from anabranch.experiments.comparison.options import (
     STRATEGIES,
@@ -136,6 +136,7 @@ def make_setup(
         strategies: Strategies to compare in place of `options.strategies`.
         objects: Python objects that the runs use.
     """
+    options = with_worker_per_site(options)
     if folder is None:
         check_timing_options(options)
     else:
@@ -181,7 +182,7 @@ def _compute_length_factor(phase: Phase[Any] | None) -> float:
 
 
 def _make_cluster(options: CompareArguments, version: int) -> Cluster:
-    return options.make_cluster() if version < 4 else spread_over_link(options)
+    return options.make_cluster() if version < 4 and options.sites is None else spread_over_link(options)
 
 
 def _unlabeled_error(dataset: Dataset) -> UsageError:
@@ -243,7 +244,10 @@ def _make_candidates(
     training = config.training
     counts_steps = training.max_steps is not None or bool(inputs and inputs.scheduler)
     synchronous = counts_steps or training.eval_every or training.warm_up_steps or (inputs and inputs.optimizer)
-    if isinstance(strategies, str) and strategies == STRATEGIES and synchronous:
+    # The optimizer of language models needs a server rank in asynchronous training.
+    has_adam = config.model.description.is_language_model and training.optimizer in ("adam", "adamw")
+    needs_server = has_adam and config.parallel.server == Config().parallel.server
+    if isinstance(strategies, str) and strategies == STRATEGIES and (synchronous or needs_server):
         strategies = SYNCHRONOUS_STRATEGIES
     baseline, *others = parse_candidates(strategies, config.parallel.workers)
     if not counts_steps:

@@ -327,7 +327,7 @@ _SHARED_OPTIONS = frozenset(
     ("finetune_epochs", "stop", "finetune_stop", "dtype", "threads", "preset", "config", "resume")
 )
 _SHARED_OPTIONS |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace", "likelihood_each"}
-_SHARED_OPTIONS |= {"target_loss", "eval_every", "nodes", "bandwidth", "latency", "threads_per_worker"}
+_SHARED_OPTIONS |= {"target_loss", "eval_every", "nodes", "sites", "bandwidth", "latency", "threads_per_worker"}
 _SHARED_GROUPS = ("data", "model", "run")
 
 
@@ -353,7 +353,7 @@ def check_candidate_options(options: Sequence[str], name: str) -> None:
     """Raise `UsageError` if the strategy `name` overrides an option that must be the same for all strategies."""
     shared = PER_RUN_OPTIONS | _SHARED_OPTIONS | {name for name, group in GROUP_OF.items() if group in _SHARED_GROUPS}
     if ":" in name:  # A user's strategy may have fields of these names.
-        shared -= {"bandwidth", "latency"}
+        shared -= {"bandwidth", "latency", "sites"}
     for word in options:
         flag = word.partition("=")[0]
         if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in shared:

@@ -124,7 +124,8 @@ _FLAG_HINTS = {
         ("--nodes", "--tasks-per-node", "--bandwidth", "--latency", "--timing-only", "--target-error"),
         "It belongs to `anabranch simulate` and `anabranch compare`, which use a simulated cluster.",
     ),
-    **dict.fromkeys(("--zero", "--tokens", "--sites"), "It belongs to `anabranch plan`."),
+    **dict.fromkeys(("--zero", "--tokens"), "It belongs to `anabranch plan`."),
+    "--sites": "It belongs to `anabranch plan` and `anabranch compare`.",
     "--gpus": "Set the number of workers with --workers. To train on GPUs, add --device cuda.",
     "--strategies": "Pass one strategy with --strategy, or several to `anabranch compare`.",
 }

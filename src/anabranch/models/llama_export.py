@@ -1,0 +1,67 @@
+"""Writing of a `Transformer` as a folder that transformers' `from_pretrained` loads. It does not need transformers."""
+
+from pathlib import Path
+from typing import Any
+
+from anabranch.models.llama import NORM_EPSILON, ROTARY_BASE, Transformer
+from anabranch.models.transformer import BYTES, INIT_STD
+from anabranch.models.transformer_shape import TransformerShape
+from anabranch.utils.files import write_json
+from anabranch.utils.tensorfile import write_tensors
+
+
+def find_export_obstacle(shape: TransformerShape) -> str | None:
+    """Return why transformers has no model of this shape, or None if it has one."""
+    if shape.head_size % 2:
+        return f"transformers needs an even head_size, not {shape.head_size}"
+    if shape.hidden % shape.heads:
+        return f"transformers needs heads={shape.heads} to divide hidden={shape.hidden}"
+    return None
+
+
+def save_transformer(model: Transformer, folder: Path) -> None:
+    """Write the configuration and the weights of `model` to `folder`, as Llama if it is gated and else as Arcee."""
+    write_json(folder / "config.json", _make_config(model))
+    write_tensors(folder / "model.safetensors", model.state_dict(), {"format": "pt"})
+
+
+def save_byte_tokenizer(folder: Path) -> None:
+    """Write a tokenizer whose token ids are the bytes of the UTF-8 text to `folder`."""
+    # With no character in the vocabulary, each one falls back to its bytes.
+    vocabulary = {f"<0x{byte:02X}>": byte for byte in range(BYTES)}
+    tokenizer = {
+        "version": "1.0",
+        "added_tokens": [],
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": [], "byte_fallback": True},
+        "decoder": {"type": "Sequence", "decoders": [{"type": "ByteFallback"}, {"type": "Fuse"}]},
+    }
+    write_json(folder / "tokenizer.json", tokenizer)
+    write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
+
+
+def _make_config(model: Transformer) -> dict[str, Any]:
+    shape = model.shape
+    family, activation = ("Llama", "silu") if shape.gated else ("Arcee", "relu2")
+    return {
+        "architectures": [f"{family}ForCausalLM"],
+        "model_type": family.lower(),
+        "dtype": str(model.model.norm.weight.dtype).removeprefix("torch."),
+        "vocab_size": shape.vocabulary,
+        "hidden_size": shape.hidden,
+        "intermediate_size": shape.ffn,
+        "num_hidden_layers": shape.layers,
+        "num_attention_heads": shape.heads,
+        "num_key_value_heads": shape.kv_heads,
+        "head_dim": shape.head_size,
+        "hidden_act": activation,
+        "max_position_embeddings": shape.sequence_length,
+        "tie_word_embeddings": shape.tied_embeddings,
+        "attention_bias": False,
+        "mlp_bias": False,
+        "rms_norm_eps": NORM_EPSILON,
+        "rope_theta": ROTARY_BASE,
+        "initializer_range": INIT_STD,
+        # The defaults are ids of other tokenizers, at which `generate` would stop.
+        "bos_token_id": None,
+        "eos_token_id": None,
+    }
