@@ -1,4 +1,4 @@
-"""`--model gpt` and `--model hf:NAME`, from the text file to the exported model."""
+"""`--model gpt`, `--model transformer:SIZES` and `--model hf:NAME`, from the text file to the exported model."""
 
 import json
 import math
@@ -14,6 +14,7 @@ from torch.nn import functional as F
 import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
+from anabranch.planning import profile_model
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.data import load_data
@@ -22,6 +23,7 @@ from anabranch.utils.notices import Notice
 WORDS = ["one", "two", "three", "four", "five", "six", "seven"]
 TEXT = " ".join(WORDS[n * n % 7] + " " + WORDS[n % 7] for n in range(200))
 GPT = "gpt:layers=1,width=16,heads=2,context=16"
+TRANSFORMER = "transformer:layers=1,hidden=16,heads=2,vocabulary=256,sequence_length=16"
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +47,9 @@ def tiny(tmp_path_factory):
     return folder
 
 
-@pytest.fixture(params=["gpt", "hf"])
+@pytest.fixture(params=["gpt", "transformer", "hf"])
 def model(request):
-    return GPT if request.param == "gpt" else f"hf:{request.getfixturevalue('tiny')}"
+    return {"gpt": GPT, "transformer": TRANSFORMER}.get(request.param) or f"hf:{request.getfixturevalue('tiny')}"
 
 
 def arguments(book, model, out, *options):
@@ -100,6 +102,11 @@ def test_splits_are_consecutive_parts_of_the_text(book, options):
         (b"x" * 99, "a.txt", ["--model", "gpt:width=30"], "not divisible by its 4 heads"),
         (b"x" * 99, "a.txt", ["--model", "gpt:depth=3"], "Invalid size 'depth=3'"),
         (b"x" * 99, "a.txt", ["--model", "gpt:context=1"], "context of 2 or more"),
+        (b"x" * 99, "a.txt", ["--model", "transformer"], "needs at least layers and hidden"),
+        (b"x" * 99, "a.txt", ["--model", "7"], "must be at least 1M"),
+        (b"x" * 99, "a.txt", ["--model", "transformer:layers=1,hidden=8,seq=1"], "sequence_length of 2 or more"),
+        (b"x" * 99, "a.txt", ["--model", "transformer:layers=1,hidden=8,vocab=255"], "has only 255 tokens"),
+        (b"x" * 99, "a.txt", ["--model", "transformer:layers=1,hidden=1048576,vocab=256,seq=8"], "--parallelism fsdp"),
         (b"x" * 99, "a.txt", ["--model", "hf"], "names no model"),
         (b"x" * 99, "a.txt", ["--model", "hf:./missing"], "folder ./missing does not exist"),
     ],
@@ -126,7 +133,7 @@ def test_other_models_read_a_txt_file_as_a_table(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", ["hf", "gpt"])
+@pytest.mark.parametrize("module", ["hf", "gpt", "transformer"])
 def test_a_users_module_of_the_same_name_is_still_called(tmp_path, monkeypatch, capsys, module):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -260,6 +267,48 @@ def test_fine_tuned_model_opens_with_from_pretrained(book, tiny, tmp_path, monke
     assert main(["sample", str(run), "--prompt", "one two", "--length", "5", "--temperature", "0"]) == 0
     tokens = loaded["model"].generate(torch.tensor([[1, 2]]), max_new_tokens=5, do_sample=False)
     assert capsys.readouterr().out.strip() == loaded["tokenizer"].decode(tokens[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sizes", "options", "kind"),
+    [
+        ("heads=2", [], "ArceeForCausalLM"),
+        ("heads=4,kv_heads=2,gated,tied_embeddings=false", ["--dtype", "float64"], "LlamaForCausalLM"),
+        ("heads=3,head_size=5", [], "Transformer"),
+    ],
+)
+def test_exported_transformer_has_the_loss_of_its_run(book, tmp_path, capsys, sizes, options, kind):
+    pytest.importorskip("transformers")
+    model = f"transformer:layers=1,hidden=16,vocabulary=256,sequence_length=16,{sizes}"
+    run = train(book, model, tmp_path / "run", "--lr", "0.02", *options)
+    assert main(["evaluate", str(run), "--json", str(tmp_path / "scores.json")]) == 0
+    assert main(["export", str(run)]) == 0
+    output = capsys.readouterr()
+    loaded, loss = run_printed_code(output.out), json.loads((tmp_path / "scores.json").read_text())["loss"]
+    assert type(loaded["model"]).__name__ == kind
+    assert mean_test_loss(loaded["model"], list(TEXT.encode()), 16) == pytest.approx(loss, rel=1e-5)
+    assert summary(run)["test_loss"] == pytest.approx(loss, rel=1e-5)
+    assert loss < 3
+    if kind == "Transformer":
+        assert "needs an even head_size" in output.err
+        return
+    text = " né 日本 <0x41> .\n"
+    assert loaded["tokenizer"](text)["input_ids"] == list(text.encode())
+    assert loaded["tokenizer"].decode(list(text.encode())) == text
+    assert main(["sample", str(run), "--prompt", "one t", "--length", "8", "--temperature", "0"]) == 0
+    tokens = loaded["model"].generate(torch.tensor([list(b"one t")]), max_new_tokens=8, do_sample=False)
+    assert capsys.readouterr().out == loaded["tokenizer"].decode(tokens[0]) + "\n"
+
+
+@pytest.mark.slow
+def test_a_parameter_count_trains_on_bytes_and_samples_only_bytes(tmp_path, capsys):
+    (path := tmp_path / "long.txt").write_text(TEXT * 3)
+    run = train(str(path), "1M", tmp_path / "run", "--max-steps", "1", "--batch-size", "1")
+    assert "use only 256 of the model's 1,302 tokens" in capsys.readouterr().err
+    assert f'model = "{profile_model("1M").transformer}"' in (run / "config.toml").read_text()
+    assert main(["sample", str(run), "--prompt", "one", "--length", "20"]) == 0
+    assert capsys.readouterr().out.startswith("one")
 
 
 def edit_config(folder, **changes):

@@ -18,7 +18,7 @@ PAGE = "docs/compare.md"
 
 def test_each_documented_compare_command_compares_at_least_three_strategies(ran: Ran) -> None:
     result = ran.command_results("anabranch", "compare")
-    assert len(result) == 2
+    assert len(result) == 3
     for item in result:
         options = parse_command(item.command[1:])
         assert isinstance(options, CompareArguments), shlex.join(item.command)

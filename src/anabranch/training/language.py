@@ -52,9 +52,8 @@ def resolve_language_model(model: ModelDescription) -> ModelDescription:
 
 def get_context(model: ModelDescription) -> int:
     """Return the number of tokens in each window of text that the language model trains on."""
-    if model.shape:
-        return model.shape.sequence_length
-    return resolve_language_model(model).transformer.specified["context"]
+    model = resolve_language_model(model)
+    return model.shape.sequence_length if model.shape else model.transformer.specified["context"]
 
 
 def get_vocabulary(model: ModelDescription) -> int:

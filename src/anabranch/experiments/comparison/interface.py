@@ -31,7 +31,7 @@ from anabranch.data import CURRENT_RULES, Source
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tables.frames import features_of, is_frame
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
-from anabranch.experiments.comparison.objects import ModelSource, RunObjects
+from anabranch.experiments.comparison.objects import ModelSource, RunObjects, names_language_model
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, make_comparison
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison
@@ -256,7 +256,8 @@ def compare(
             stack.enter_context(printing_status(show_status))
             stack.enter_context(_showing_notices_once())
             objects = None
-            if has_objects:
+            # An array of token ids may map a huge file, so it is not stored for other processes.
+            if has_objects or (names_language_model(model) and isinstance(data, np.ndarray | torch.Tensor)):
                 arguments["data"] = os.fspath(data) if isinstance(data, os.PathLike) else data
                 model = _make_arguments(settings).model.model if model is None else model
                 objects = RunObjects(model, validation, arguments)

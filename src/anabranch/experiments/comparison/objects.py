@@ -37,6 +37,7 @@ from anabranch.strategies.catalogue import UserStrategy, inspect_strategy
 from anabranch.strategies.declaration import Capabilities, rule_of
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.callbacks.recorder import make_epoch_line
+from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, group_options
 from anabranch.training.config.tables import apply_tables
@@ -52,6 +53,7 @@ ModelSource = str | nn.Module | Callable[[], nn.Module]
 
 _PLACEMENT = ("strategy", "server", "copies")
 _AROUND_FUNCTION = ("clip_norm", "schedule", "epochs", "steps", "warm_up", "warm_up_steps")
+_CHECKED_TOKENS = 1024
 _CHECKED = ("loss", "metrics", "weights", "class_weight", "collate_fn", "optimizer", "scheduler", "steps_per_epoch")
 
 
@@ -122,11 +124,12 @@ class RunObjects:
         """Return a checksum of each object, by argument name. `dataset` is the data of a tuning run."""
         inputs = self.inputs
         sampled = compute_fingerprint(dataset.train, dataset.test, dataset.classes).as_json()
+        summarize = _sample_tokens if names_language_model(inputs.model) else _summarize_data
         objects = {name: getattr(inputs, name) for name in _CHECKED} | {
             "model": inputs.model,
-            "data": (sampled, _summarize_data(inputs.data)),
-            "test": _summarize_data(inputs.test),
-            "validation": _summarize_data(self._validation),
+            "data": (sampled, summarize(inputs.data)),
+            "test": summarize(inputs.test),
+            "validation": summarize(self._validation),
             "strategies": [candidate.user_strategy for candidate in candidates],
         }
         # Stateful metrics change as they are used, and none of them affects the ranking.
@@ -148,7 +151,9 @@ class RunObjects:
             config = config.with_options(learning_rate=Config().training.learning_rate)
         with using_threads(), inputs.converted_for_training(config):
             dataset, parts = load_fit_data(config, inputs)
-            if config.data.validation_fraction and self._validation is None:
+            # Token ids are split as they are loaded. A random split would read all of them.
+            is_split = config.model.description.is_language_model and dataset.train.mapped
+            if config.data.validation_fraction and self._validation is None and not is_split:
                 dataset = _hold_out_validation(dataset, config)
             if strategy is not None and not isinstance(strategy, type):
                 resolved = _resolve(config, inputs, strategy, dataset, parts, trains=False).config
@@ -173,6 +178,18 @@ class RunObjects:
         if config.data.validation_fraction and self._validation is not None:
             changes["test"] = self._validation
         return FitInputs(model, **{**self._arguments, **changes})
+
+
+def names_language_model(model: object) -> bool:
+    """Return whether `model` is the name of a language model, for which an array holds token ids."""
+    return isinstance(model, str) and ModelDescription.parse(model).is_language_model
+
+
+def _sample_tokens(data: Any) -> object:
+    """Return the part of a language model's `data` that a checksum covers. An array may map a huge file."""
+    if isinstance(data, Tensor | np.ndarray) and data.ndim:
+        return tuple(data.shape), data[:: max(1, len(data) // _CHECKED_TOKENS)]
+    return _summarize_data(data)
 
 
 def _summarize_data(data: Any) -> object:

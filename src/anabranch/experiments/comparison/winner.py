@@ -24,7 +24,7 @@ from anabranch.utils.platforms import quote_argument
 from anabranch.utils.status import hiding_status
 
 _DATA = ("data", "test_data", "labels", "target", "problem", "header", "ignore", "categorical", "numeric", "log_target")
-_EXAMPLES = ("sample_weight", "subsample", "validation_fraction")
+_EXAMPLES = ("token_dtype", "sample_weight", "subsample", "validation_fraction")
 _LENGTH = ("epochs", "max_steps", "finetune_epochs")
 _OUTPUT = ("eval_every", "likelihood_each", *(name for name, group in GROUP_OF.items() if group == "run"))
 _MACHINE = ("world", "processes", "survive", "threads", "device")
