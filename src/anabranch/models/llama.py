@@ -145,7 +145,7 @@ class _MLP(nn.Module):
 def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """Rotate feature i of each head with feature i + size / 2. The last feature of an odd size stays as it is."""
     half, cos, sin = cos.shape[1], cos.to(x.dtype), sin.to(x.dtype)
-    first, second, rest = x.split([half, half, x.shape[-1] - 2 * half], dim=-1)
+    first, second, rest = torch.split(x, [half, half, x.shape[-1] - 2 * half], dim=-1)
     return torch.cat([first * cos - second * sin, second * cos + first * sin, rest], dim=-1)
 
 
