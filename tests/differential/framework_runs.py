@@ -1,4 +1,4 @@
-"""Runs of the trainers of transformers and Lightning, for `test_framework_callbacks.py`. They run on both ranks."""
+"""Runs of the trainers of transformers and Lightning, for `test_framework_callbacks.py`. They run on all ranks."""
 
 import os
 import warnings
@@ -18,8 +18,8 @@ ROWS = torch.randn(48, 5, generator=torch.Generator().manual_seed(0))
 @contextmanager
 def launched():
     """Set the variables of torchrun, and yield a dict that receives the messages of Anabranch's warnings and errors."""
-    rank = str(dist.get_rank())
-    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", GROUP_RANK="0")
+    rank, size = str(dist.get_rank()), str(dist.get_world_size())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size, GROUP_RANK="0")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1", TORCHELASTIC_RUN_ID="test")  # the group exists
     result = {}
     with warnings.catch_warnings(record=True) as caught:
@@ -58,7 +58,7 @@ def language_model(lora):
     return get_peft_model(model, LoraConfig(r=2, task_type="CAUSAL_LM", fan_in_fan_out=True))
 
 
-def run_transformers(folder, spread, resume=None, arguments=None, lora=False, masked=False):
+def run_transformers(folder, spread, resume=None, arguments=None, lora=False, masked=False, counting=True):
     """Train for two epochs of 6 steps. `spread` holds the arguments of the callback, or is None for DDP."""
     with launched() as result:
         from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -67,7 +67,8 @@ def run_transformers(folder, spread, resume=None, arguments=None, lora=False, ma
 
         class Observer(TrainerCallback):
             def on_train_begin(self, *_, **__):
-                count_ddp_allreduces(trainer.model_wrapped, result)
+                if counting:
+                    count_ddp_allreduces(trainer.model_wrapped, result)
 
         defaults = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2}
         defaults |= {"learning_rate": 0.02, "lr_scheduler_type": "constant", "max_grad_norm": 0.3, "save_steps": 2}
@@ -90,7 +91,9 @@ def run_transformers(folder, spread, resume=None, arguments=None, lora=False, ma
     return result
 
 
-def run_lightning(folder, spread, resume=None, arguments=None, *, manual=False, weights_only=False, scaled=False):
+def run_lightning(
+    folder, spread, resume=None, arguments=None, *, manual=False, weights_only=False, scaled=False, counting=True
+):
     """Train for four epochs of 3 steps, and save a checkpoint after each."""
     with launched() as result:
         import lightning
@@ -109,7 +112,8 @@ def run_lightning(folder, spread, resume=None, arguments=None, *, manual=False, 
                 return (self.layers(x) - x[:, :1]).square().mean()
 
             def on_train_start(self):
-                count_ddp_allreduces(self.trainer.strategy.model, result)
+                if counting:
+                    count_ddp_allreduces(self.trainer.strategy.model, result)
 
             def training_step(self, x, index):
                 if not manual:
@@ -135,9 +139,8 @@ def run_lightning(folder, spread, resume=None, arguments=None, *, manual=False, 
         if scaled:
             defaults["plugins"] = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=64.0))
         callbacks = [saver, *([SpreadCallback(**spread)] if spread else [])]
-        trainer = lightning.Trainer(
-            accelerator="cpu", devices=2, strategy="ddp", callbacks=callbacks, **defaults | (arguments or {})
-        )
+        defaults |= {"accelerator": "cpu", "devices": dist.get_world_size(), "strategy": "ddp"}
+        trainer = lightning.Trainer(callbacks=callbacks, **defaults | (arguments or {}))
         loader, validation = (torch.utils.data.DataLoader(rows, 4) for rows in (ROWS, ROWS[:8]))
         trainer.fit(module := Module(), loader, validation, ckpt_path=resume, weights_only=True)
         trainer.save_checkpoint(folder / "final.ckpt", weights_only=False)

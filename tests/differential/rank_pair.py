@@ -1,4 +1,4 @@
-"""Two long-lived Gloo ranks that run functions on request. They are replaced after an error, a crash or a hang."""
+"""Long-lived Gloo ranks, usually two, that run functions on request. They are replaced after an error or a hang."""
 
 import gc
 import os
@@ -22,15 +22,15 @@ class RankError(Exception):
 
 
 class RankPair:
-    def __init__(self, python: str, folder: Path) -> None:
-        self._python, self._folder = python, folder
+    def __init__(self, python: str, folder: Path, size: int = 2) -> None:
+        self._python, self._folder, self._size = python, folder, size
         self._processes: list[subprocess.Popen[bytes]] = []
         self._connections: list[Connection] = []
         self._starts = 0
 
     def run(self, function: Callable[..., Any], *args: Any, timeout: float = TIMEOUT_SECONDS) -> list[Any]:
-        """Call `function(*args)` on both ranks, and return both results."""
-        return self._call(2, function, args, timeout)
+        """Call `function(*args)` on all ranks, and return their results."""
+        return self._call(self._size, function, args, timeout)
 
     def run_on_first(self, function: Callable[..., Any], *args: Any) -> Any:
         """Call `function(*args)` on rank 0 only."""
@@ -47,10 +47,10 @@ class RankPair:
     def _start(self) -> None:
         self._starts += 1
         store = self._folder / f"store-{self._starts}"
-        for rank in range(2):
+        for rank in range(self._size):
             ours, theirs = Pipe()
             with theirs:  # passed as standard input, because the warm Python forwards only the standard streams
-                command = [self._python, __file__, str(rank), str(store)]
+                command = [self._python, __file__, str(rank), str(self._size), str(store)]
                 environment = os.environ | {"OMP_NUM_THREADS": "1"}
                 self._processes.append(subprocess.Popen(command, stdin=theirs.fileno(), env=environment))
             self._connections.append(ours)
@@ -86,10 +86,10 @@ class RankPair:
         return [results[rank] for rank in range(ranks)]
 
 
-def serve(rank: int, store: Path) -> None:
+def serve(rank: int, size: int, store: Path) -> None:
     import torch.distributed as dist
 
-    dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=2)
+    dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=size)
     warnings.simplefilter("error")  # the filters of pyproject.toml
     warnings.filterwarnings("ignore", ".*(would train equally well|no better than guessing)", UserWarning)
     connection = Connection(os.dup(0))
@@ -110,4 +110,4 @@ def serve(rank: int, store: Path) -> None:
 
 
 if __name__ == "__main__":
-    serve(int(sys.argv[1]), Path(sys.argv[2]))
+    serve(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]))

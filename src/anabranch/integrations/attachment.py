@@ -3,12 +3,13 @@
 import functools
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, fields, is_dataclass
 from typing import Any
 
 import safetensors.torch
 import torch
+import torch.distributed as dist
 from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.integrations.sites import Site, connect_all_sites, describe_sites, find_site
 from anabranch.integrations.spread.connection import open_spread_session
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
@@ -27,8 +29,16 @@ from anabranch.strategies.parser import StrategyLike, split_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
-FORMAT = 2
-"""The format version of a rank's state, which is the content of a safetensors file. Format 1 had no options."""
+FORMAT = 3
+"""The format version of a rank's state, which is the content of a safetensors file.
+
+Format 1 had no options. Format 2 had no sites, in which a rank leaves out the tensors that the site's first rank has.
+"""
+
+SHARDING_REMEDY = (
+    "SpreadCallback needs the full model on every rank, and can run DDP inside each site (see its process_group). To "
+    "shard the model inside each site, use anabranch.spread in your own loop."
+)
 
 _HEADER, _STRATEGY, _OPTIMIZER = "header", "strategy/", "optimizer/"
 
@@ -64,6 +74,8 @@ class Attachment:
 
     Attributes:
         replica: The result of `spread`.
+        site: This rank's site, or None if every rank is a worker of its own.
+        rank: The number of this rank among those of all sites.
         undo: Callbacks that undo changes to the trainer when training ends.
         is_active: Whether training has neither finished nor failed.
         before_finishing: A collective function that `finish` calls while the ranks are still connected.
@@ -82,24 +94,52 @@ class Attachment:
     ) -> None:
         self._strict, self._scaler, self._optimizers = settings.strict, scaler, unwrap_optimizers(optimizers)
         self._module, self._parameters = module, [p for p in module.parameters() if p.requires_grad]
-        self._process_group = settings.options.get("process_group")
         self._final_state: dict[str, Tensor] | None = None
         self._final_checksums: list[int] = []
-        options = {"steps_per_epoch": steps_per_epoch, **settings.options}
-        self.replica = spread(module, optimizers, settings.strategy, **options)
-        self.undo, self.is_active = ExitStack(), True
+        check_not_sharded(wrapper)
+        wrappers = [part for part in wrapper.modules() if isinstance(part, DistributedDataParallel)]
+        options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
+        self.site: Site | None = None
+        if (group := options.get("process_group")) is not None:
+            options["process_group"] = group() if callable(group) else group
+            self.site = find_site(options["process_group"], size, wrappers)
+        self._process_group, self._size = options.get("process_group"), size
+        with ExitStack() as undo:
+            if self.site:
+                undo.enter_context(self.site.confining_ddp())
+                options.setdefault("broadcast_buffers", all(part.broadcast_buffers for part in wrappers))
+                if options.get("examples") is not None:  # the ranks of a site must give it the same weight
+                    options["examples"] = self.site.add(options["examples"])
+            self.replica = spread(module, optimizers, settings.strategy, **options)
+            self.undo, self.is_active = undo.pop_all(), True
+        self.rank = dist.get_rank() if self.site else self.replica.rank
         self.before_finishing: Callable[[], None] = lambda: None
         self._undo_last = ExitStack()  # outlasts `undo`, because a trainer may finish early to load its best model
-        if self.replica.size != size:
+        if not self.site and self.replica.size != size:
             error = UsageError(
                 f"The job has {self.replica.size} ranks, but the trainer divides the data among {size}. Configure the "
                 "trainer for distributed training, for example with use_cpu=True or devices=N."
             )
             self.abort(error)
             raise error
-        for part in wrapper.modules():
-            if isinstance(part, DistributedDataParallel):
-                part.require_forward_param_sync = False  # keeps the buffers that each rank restores
+        for part in wrappers:
+            part.require_forward_param_sync = False  # keeps the buffers that each rank restores
+
+    def connect(self) -> AbstractContextManager[Communicator]:
+        """Return a context with the communicator of all ranks of all sites. Collective."""
+        if self.site:
+            return connect_all_sites()
+        if self.is_active:
+            return nullcontext(self.replica.comm)
+        return open_spread_session("auto", "ordered", self._process_group)
+
+    @contextmanager
+    def synchronized(self) -> Iterator[None]:
+        """Like `Spread.synchronized`, but the ranks of a site also get the same buffers. Collective."""
+        if self.site and self.is_active:
+            self.site.share_buffers()
+        with self.replica.synchronized():
+            yield
 
     def replace(self, owner: object, name: str, value: object, undo: ExitStack | None = None) -> None:
         """Set an attribute of `owner` until training ends, or until `undo` is closed."""
@@ -138,8 +178,12 @@ class Attachment:
         self.before_finishing()
         self.is_active = False
         with self.undo:
+            if self.site:
+                self.site.share_buffers()
             state = {name: x.cpu() for name, x in self.replica.state_dict().items()} if keep_state else None
             self.replica.finish()
+            if self.site:
+                self.site.share_module(self._module)
             self._final_state, self._final_checksums = state, self._compute_checksums()
 
     def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
@@ -156,7 +200,7 @@ class Attachment:
             checksums = self._compute_checksums() if self._has_local_weights else None
             yield
             if checksums is not None:
-                with open_spread_session("auto", "ordered", self._process_group) as comm:
+                with self.connect() as comm:
                     self._share_final_weights(comm, has_changed=checksums != self._compute_checksums())
 
         self.wrap(owner, name, finishing, self._undo_last)
@@ -194,7 +238,7 @@ class Attachment:
         return self.is_active or self._final_state is not None
 
     def serialize(self) -> bytes:
-        """Return all that this rank needs to resume and that frameworks save only for rank 0.
+        """Return all that this rank needs to resume and that frameworks save only for rank 0. Collective.
 
         Call it while the module holds the synchronized weights that the framework saves.
         """
@@ -213,10 +257,15 @@ class Attachment:
                 dense = {key: x for key, x in values.items() if isinstance(x, Tensor) and not x.is_sparse}
                 tensors |= {f"{_OPTIMIZER}{number}/{index}/{key}": x for key, x in dense.items()}
                 entries[-1][index] = {key: x for key, x in values.items() if key not in dense}
-        header = {"format": FORMAT, "ranks": self.replica.size, "checksums": checksums, "optimizers": entries}
+        copies = self.site.find_copies(tensors) if self.site else []
+        for name in copies:
+            del tensors[name]
+        header = {"format": FORMAT, "ranks": self._size, "checksums": checksums, "optimizers": entries}
         header |= {
             "scaler": self._scaler and self._scaler.state_dict(),
             "options": _list_options(self.replica.strategy),
+            "sites": self._layout,
+            "copies": copies,
         }
         tensors[_HEADER] = extra_state.encode("optimizer", header)
         # safetensors rejects tensors that share memory.
@@ -230,9 +279,13 @@ class Attachment:
         """
         try:
             tensors, header, problem = self._parse(content)
-            if problem := next(filter(None, all_gather_object(self.replica.comm, problem)), ""):
+            with self.connect() as comm:
+                problems = all_gather_object(comm, problem)
+            if problem := next(filter(None, problems), ""):
                 self._restart(f"The checkpoint {checkpoint} {problem}.")
             else:
+                if self.site:
+                    tensors |= self.site.fetch_copies(tensors, header["copies"])
                 self._load(tensors, header)
         except Exception as error:
             self.abort(error)
@@ -240,7 +293,7 @@ class Attachment:
 
     def _parse(self, content: bytes | None) -> tuple[dict[str, Tensor], dict[str, Any], str]:
         """Return the tensors and the header in `content`, and the reason why they cannot be used, if any."""
-        rank, size = self.replica.rank, self.replica.size
+        rank, size = self.rank, self._size
         if content is None:
             causes = "was saved without SpreadCallback, with only the model, or after an error"
             return {}, {}, f"has no strategy state for rank {rank}. It {'is incomplete' if rank else causes}"
@@ -254,6 +307,9 @@ class Attachment:
             problem = f"has a strategy state of format {header['format']}, which needs a newer Anabranch"
         elif header["ranks"] != size:
             problem = f"was saved by {header['ranks']} rank(s), but this run has {size}"
+        elif header.get("sites") != self._layout:
+            old, new = describe_sites(header.get("sites")), describe_sites(self._layout)
+            problem = f"was saved with {old}, but this run has {new}"
         elif changes := _describe_changes(header.get("options"), _list_options(self.replica.strategy)):
             problem = f"was saved with {changes}"
         elif header["checksums"] != self._compute_checksums():
@@ -286,8 +342,24 @@ class Attachment:
         if self._scaler and header["scaler"]:
             self._scaler.load_state_dict(header["scaler"])
 
+    @property
+    def _layout(self) -> list[list[int]] | None:
+        return self.site.layout if self.site else None
+
     def _compute_checksums(self) -> list[int]:
         return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+def check_not_sharded(module: nn.Module) -> None:
+    """Raise a `UsageError` if `module` is sharded with FSDP or tensor parallelism."""
+    # Class names avoid slow imports. After a forward pass, FSDP may have put plain parameters in place of its shards.
+    kinds = {type(x) for x in (*module.modules(), *module.parameters())}
+    if {base.__name__ for kind in kinds for base in kind.__mro__} & {
+        "DTensor",
+        "FSDPModule",
+        "FullyShardedDataParallel",
+    }:
+        raise UsageError(f"The model is sharded with FSDP or tensor parallelism. {SHARDING_REMEDY}")
 
 
 @torch.no_grad()

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import Attachment, Settings
+from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.notices import notice
@@ -37,7 +37,9 @@ class SpreadCallback(Callback):
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
-        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`.
+        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`. With a
+            `process_group` that has one rank of each site, DDP runs inside the sites. It may be a function without
+            arguments that returns the group, which every rank calls when training starts.
 
     Attributes:
         replica: The result of `anabranch.spread`, or None before training begins.
@@ -63,7 +65,8 @@ class SpreadCallback(Callback):
         self._loaded, strategy = None, trainer.strategy
         if isinstance(strategy, DeepSpeedStrategy) or not isinstance(strategy, DDPStrategy | SingleDeviceStrategy):
             raise UsageError(
-                f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer."
+                f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer. "
+                + SHARDING_REMEDY
             )
 
     def on_load_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -83,10 +86,10 @@ class SpreadCallback(Callback):
             size=trainer.world_size,
             steps_per_epoch=math.ceil(steps) if math.isfinite(steps) else None,
         )
-        self.replica = replica = attachment.replica
+        self.replica = attachment.replica
         states, self._loaded = self._loaded, None
         if states is not None:
-            content = states[replica.rank].cpu().numpy().tobytes() if replica.rank < len(states) else None
+            content = states[attachment.rank].cpu().numpy().tobytes() if attachment.rank < len(states) else None
             attachment.resume(content, trainer.ckpt_path)
         # Callbacks are not called for checkpoints that hold only weights.
         attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
@@ -94,7 +97,7 @@ class SpreadCallback(Callback):
         # Lightning calls the hooks that begin and end a phase in the same order, so a hook of this callback could not
         # enclose those of a callback that swaps the weights.
         validation = trainer.fit_loop.epoch_loop.val_loop
-        attachment.wrap(validation, "run", replica.synchronized)
+        attachment.wrap(validation, "run", attachment.synchronized)
         attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
         attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
         for callback in trainer.callbacks:
@@ -125,7 +128,7 @@ class SpreadCallback(Callback):
 @contextmanager
 def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
     _share_averages(attachment, trainer)
-    with attachment.replica.synchronized():
+    with attachment.synchronized():
         yield
 
 

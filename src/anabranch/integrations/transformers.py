@@ -2,7 +2,7 @@
 
 import inspect
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,8 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
 
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import Attachment, Settings
+from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, check_not_sharded
+from anabranch.integrations.sites import Site
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.parser import StrategyLike
@@ -35,7 +36,9 @@ class SpreadCallback(TrainerCallback):
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
-        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`.
+        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`. With a
+            `process_group` that has one rank of each site, DDP runs inside the sites. It may be a function without
+            arguments that returns the group, which every rank calls when training starts.
 
     Attributes:
         replica: The result of `anabranch.spread`, or None before training begins.
@@ -51,11 +54,15 @@ class SpreadCallback(TrainerCallback):
         self._attachment: Attachment | None = None
         self.replica: Spread | None = None
 
+    def on_init_end(self, *_: Any, **objects: Any) -> None:
+        """Reject a sharded model before the trainer fails to wrap it in DDP."""
+        check_not_sharded(objects["model"])
+
     def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:
         """Attach the strategy, and restore its state if the trainer resumes."""
         trainer, checkpoint, trial = _find_training_call()
         if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-            raise UsageError("SpreadCallback needs the full model on every rank. Remove the deepspeed or fsdp option.")
+            raise UsageError(f"Remove the deepspeed or fsdp option. {SHARDING_REMEDY}")
         if self._attachment:  # the trainer does not tell callbacks when training fails
             self._attachment.abort(UsageError("Training was started again before it had ended."))
         loader, scaler = objects["train_dataloader"], trainer.accelerator.scaler
@@ -70,13 +77,13 @@ class SpreadCallback(TrainerCallback):
         )
         self.replica = replica = attachment.replica
         if checkpoint is not None and state.global_step:
-            path = _get_state_path(checkpoint, replica.rank)
+            path = _get_state_path(checkpoint, attachment.rank)
             attachment.resume(path.read_bytes() if path.is_file() else None, checkpoint)
 
         # The trainer has no event before it evaluates, saves, loads the best model or clips.
-        attachment.wrap(trainer, "evaluate", replica.synchronized)
-        attachment.wrap(trainer, "predict", replica.synchronized)
-        attachment.wrap(trainer, "save_model", replica.synchronized)
+        attachment.wrap(trainer, "evaluate", attachment.synchronized)
+        attachment.wrap(trainer, "predict", attachment.synchronized)
+        attachment.wrap(trainer, "save_model", attachment.synchronized)
         saving = _Saving(attachment, trainer, trial)
         attachment.wrap(trainer, "_maybe_log_save_evaluate", saving.calling_hooks)
         attachment.wrap(trainer, "_save_checkpoint", saving.writing)
@@ -88,7 +95,10 @@ class SpreadCallback(TrainerCallback):
         if args.average_tokens_across_devices and replica.size > 1 and not capabilities.shares_gradients:
             for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
                 attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
-            if replica.rank == 0:
+            if attachment.site:
+                counting = partial(_count_site_tokens, attachment.site, trainer.get_batch_samples)
+                attachment.replace(trainer, "get_batch_samples", counting)
+            elif replica.rank == 0:
                 logger.info("Training ignores average_tokens_across_devices, which would communicate in every step.")
 
 
@@ -131,7 +141,7 @@ class _Saving:
     def writing(self) -> Iterator[None]:
         """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
         with ExitStack() as stack:
-            (self._until_hooks_end or stack).enter_context(self._attachment.replica.synchronized())
+            (self._until_hooks_end or stack).enter_context(self._attachment.synchronized())
             if not self._trainer.args.save_only_model:
                 self._write_state()
             yield
@@ -140,9 +150,11 @@ class _Saving:
         attachment, trainer = self._attachment, self._trainer
         folder = Path(trainer._get_output_dir(self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
         try:
-            make_folder(folder)
-            write_bytes(_get_state_path(folder, attachment.replica.rank), attachment.serialize())
-            attachment.replica.comm.barrier()
+            content = attachment.serialize()
+            with attachment.connect() as comm:
+                make_folder(folder)
+                write_bytes(_get_state_path(folder, attachment.rank), content)
+                comm.barrier()
         except Exception as error:
             attachment.abort(error)
             raise
@@ -155,6 +167,15 @@ def _counting_local_tokens(args: Any) -> Iterator[None]:
         yield
     finally:
         args.average_tokens_across_devices = previous
+
+
+def _count_site_tokens(site: Site, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+    """Return the batches of a step, and the mean of the site's token counts in place of this rank's count.
+
+    Each rank divides its loss by that mean, so DDP's average over the ranks is the mean over the site's tokens.
+    """
+    batches, tokens = get_batch_samples(*args, **kwargs)
+    return batches, None if tokens is None else site.average(torch.as_tensor(tokens, device=site.wrappers[0].device))
 
 
 @contextmanager
