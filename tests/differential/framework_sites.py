@@ -10,7 +10,7 @@ from torch import nn
 
 NEIGHBORS = [[0, 2], [1, 3]]  # the groups that make the sites [0, 1] and [2, 3]
 INTERLEAVED = [[0, 1], [2, 3]]  # the sites [0, 2] and [1, 3]
-CLIP = 0.3
+CLIP = 0.8
 OUTER = {"strategy": "diloco", "every": 4, "outer_learning_rate": 0.7, "outer_momentum": 0.9}
 
 
@@ -33,11 +33,12 @@ def train_plainly(module, site_batches, compute_loss):
     sites = [copy.deepcopy(module) for _ in site_batches]
     optimizers = [make_optimizer(site) for site in sites]
     outer = torch.optim.SGD(module.parameters(), 0.7, momentum=0.9, nesterov=True)
+    norms = []
     for step in range(8):
         for site, optimizer, batches in zip(sites, optimizers, site_batches, strict=True):
             optimizer.zero_grad()
             compute_loss(site, batches[step]).backward()
-            nn.utils.clip_grad_norm_(site.parameters(), CLIP)
+            norms.append(nn.utils.clip_grad_norm_(site.parameters(), CLIP))
             optimizer.step()
         if step % 4 == 3:
             for common, *local in zip(module.parameters(), *(site.parameters() for site in sites), strict=True):
@@ -45,11 +46,13 @@ def train_plainly(module, site_batches, compute_loss):
             outer.step()
             for site in sites:
                 site.load_state_dict(module.state_dict())
+    assert min(norms) < CLIP < max(norms), "clipping in every step would hide a wrong scale of the loss"
     return module.state_dict()
 
 
 def language_model_without_dropout():
     model = language_model(lora=False)
+    model.loss_type = "ForCausalLM"  # otherwise the trainer also counts the first label, which is never predicted
     for part in model.modules():
         if isinstance(part, nn.Dropout):
             part.p = 0.0

@@ -123,12 +123,14 @@ def test_trainers_reject_a_resume_with_other_strategy_options(hf, hf_diloco, lit
     assert_errors(lit(tmp_path, DILOCO | changes, lit_diloco[0] / "epoch=1.ckpt"), text)
 
 
-def test_transformers_resumes_from_a_state_of_format_1(hf, hf_diloco, tmp_path):
+@pytest.mark.parametrize(("number", "missing"), [(1, ["options", "sites", "copies"]), (2, ["sites", "copies"])])
+def test_transformers_resumes_from_a_state_of_an_older_format(hf, hf_diloco, tmp_path, number, missing):
     checkpoint = shutil.copytree(hf_diloco[0] / "checkpoint-6", tmp_path / "old/checkpoint-6")
     for path in checkpoint.glob("anabranch_state_*"):
         tensors = {name: tensor.clone() for name, tensor in load_file(path).items()}
-        header = extra_state.decode(tensors["header"], torch.device("cpu")) | {"format": 1}
-        del header["options"]
+        header = extra_state.decode(tensors["header"], torch.device("cpu")) | {"format": number}
+        for key in missing:
+            del header[key]
         save_file(tensors | {"header": extra_state.encode("header", header)}, path)
     assert_same_models(*hf_diloco[1], *hf(tmp_path, DILOCO, checkpoint, EVALUATING))
 
