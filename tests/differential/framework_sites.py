@@ -156,5 +156,11 @@ def record_lightning(folder, spread, arguments=None, resume=None, ddp=None, cent
     return result
 
 
+def run_model_parallel_lightning(folder, spread):
+    from lightning.pytorch.strategies import ModelParallelStrategy
+
+    return record_lightning(folder, spread, {"strategy": ModelParallelStrategy(2, 2)})
+
+
 def call(function, arguments, options):
     return function(*arguments, **options)

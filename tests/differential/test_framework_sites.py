@@ -21,7 +21,7 @@ from test_framework_callbacks import (
 from warm_python import python
 
 from anabranch.errors import UsageError
-from anabranch.integrations.sites import arrange_sites
+from anabranch.integrations.ddp_sites import arrange_sites
 
 ONE_SITE = [[0], [1], [2], [3]]
 ALLREDUCE = {"strategy": "allreduce"}
@@ -198,6 +198,7 @@ def test_a_communication_hook_is_rejected_before_and_after_training_starts(ranks
 
 def test_a_sharded_model_is_rejected_with_what_works(ranks, tmp_path):
     assert_usage_errors(ranks(record_transformers, tmp_path, OUTER | between(), shard=True), "DDP inside each site")
+    assert_usage_errors(ranks(sites.run_model_parallel_lightning, tmp_path, OUTER | between()), "DDP inside each site")
 
 
 @pytest.mark.parametrize(("count", "size"), [(1, 3), (3, 1), (3, 2), (16, 4)])

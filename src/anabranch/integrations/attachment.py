@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.integrations.sites import Site, connect_all_sites, describe_sites, find_site
+from anabranch.integrations.ddp_sites import DDPSite, connect_all_sites, describe_sites, find_site
 from anabranch.integrations.spread.connection import open_spread_session
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
@@ -99,7 +99,7 @@ class Attachment:
         check_not_sharded(wrapper)
         wrappers = [part for part in wrapper.modules() if isinstance(part, DistributedDataParallel)]
         options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
-        self.site: Site | None = None
+        self.site: DDPSite | None = None
         if (group := options.get("process_group")) is not None:
             options["process_group"] = group() if callable(group) else group
             self.site = find_site(options["process_group"], size, wrappers)

@@ -15,7 +15,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
 
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, check_not_sharded
-from anabranch.integrations.sites import Site
+from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.parser import StrategyLike
@@ -169,7 +169,9 @@ def _counting_local_tokens(args: Any) -> Iterator[None]:
         args.average_tokens_across_devices = previous
 
 
-def _count_site_tokens(site: Site, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+def _count_site_tokens(
+    site: DDPSite, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any
+) -> tuple[Any, Any]:
     """Return the batches of a step, and the mean of the site's token counts in place of this rank's count.
 
     Each rank divides its loss by that mean, so DDP's average over the ranks is the mean over the site's tokens.

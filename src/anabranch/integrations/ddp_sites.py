@@ -34,7 +34,7 @@ _REMEDY = (
 
 
 @dataclass(frozen=True)
-class Site:
+class DDPSite:
     """The ranks that form one worker of the strategy with this rank. All methods are collective.
 
     Attributes:
@@ -105,7 +105,7 @@ class Site:
         return {name: first[name] for name in names}
 
 
-def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDataParallel]) -> Site | None:
+def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDataParallel]) -> DDPSite | None:
     """Return this rank's site, or None if each of the trainer's `size` ranks is a worker of its own. Collective."""
     if size == 1 or size != count_process_group_ranks():
         return None
@@ -131,7 +131,7 @@ def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDa
     assert dist.group.WORLD is not None
     timeout = get_timeout(dist.group.WORLD)
     site_groups = [dist.new_group(site, timeout) for site in layout]  # every rank must create every group
-    return Site(next(x for x in site_groups if isinstance(x, dist.ProcessGroup)), layout, wrappers)
+    return DDPSite(next(x for x in site_groups if isinstance(x, dist.ProcessGroup)), layout, wrappers)
 
 
 def arrange_sites(groups: Sequence[Sequence[int] | None]) -> list[list[int]]:
