@@ -88,9 +88,12 @@ class Step:
         epoch: Epoch that the step belongs to.
         loss: Loss of the step. On a GPU this is a scalar device tensor, and reading it waits for the step to finish.
         examples: Number of examples that the step used.
+        gradient_norm: L2 norm of the gradient of the worker's update before clipping, or None if it was not measured.
+            On a GPU this is a device tensor too. Callbacks always get Python floats.
     """
 
     index: int
     epoch: int
     loss: float
     examples: int
+    gradient_norm: float | None = None

@@ -99,7 +99,11 @@ def test_existing_wandb_config_is_kept(wandb):
     run = wandb.run = MagicMock(config={"epochs": 7, "seed": 3})
     fit("wandb")
     assert [run.config[name] for name in ("epochs", "seed", "anabranch_epochs", "workers")] == [7, 3, 1, 1]
-    run.log.assert_called_once()
+    *steps, epoch = (call.args[0] for call in run.log.call_args_list)
+    assert [metrics["step"] for metrics in steps] == list(range(1, len(steps) + 1))
+    assert all(metrics.keys() == {"step", "training/step_loss", "training/gradient_norm"} for metrics in steps)
+    assert steps
+    assert epoch["epoch"] == 1
     run.finish.assert_not_called()
 
 

@@ -17,7 +17,7 @@ from anabranch.strategies import Throughput
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import format_main_result
-from anabranch.utils.formatting import format_count
+from anabranch.utils.formatting import format_count, format_throughput
 
 _WIDTH, _HEIGHT, _MARGIN = 360, 120, 6
 _SVG = (
@@ -175,6 +175,19 @@ class Fit:
         return float(self.summary["seconds"])
 
     @property
+    def tokens_per_second(self) -> float | None:
+        """The tokens that all workers trained on per second, or None unless the data are sequences of one length."""
+        return self.summary.get("tokens_per_second")
+
+    @property
+    def mfu(self) -> float | None:
+        """The model FLOPs utilization of a model on tokens as a fraction, or None if its FLOPs or the peak are unknown.
+
+        `summary["mfu_peak_source"]` says which peak it refers to.
+        """
+        return self.summary.get("mfu")
+
+    @property
     def _last_task_epochs(self) -> Sequence[Epoch]:
         return [epoch for epoch in self.epochs if epoch.task == self.epochs[-1].task]
 
@@ -248,7 +261,9 @@ def format_text(fit: Fit) -> str:
     description = f"; {fit.data_description}" if fit.data_description else ""
     metrics = "".join(f", {name} {'n/a' if value is None else f'{value:.4g}'}" for name, value in fit.metrics.items())
     quality = _format_quality(fit)
-    return f"Fit: {quality}{metrics}; {epochs} in {fit.seconds:.1f} s{virtual}{stopped}; {workers}{description}"
+    speed = f", {format_throughput(fit.tokens_per_second)} tokens/s" if fit.tokens_per_second else ""
+    speed += f", MFU {fit.mfu:.1%}" if fit.mfu else ""
+    return f"Fit: {quality}{metrics}; {epochs} in {fit.seconds:.1f} s{speed}{virtual}{stopped}; {workers}{description}"
 
 
 def format_html(fit: Fit) -> str:

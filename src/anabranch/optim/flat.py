@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.kernels import Memory
 from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.kernels.update import momentum_step_without_decay
-from anabranch.optim.clipping import NormFunction, clip, compute_total_norm
+from anabranch.optim.clipping import NormFunction, NormMode, combine_norms, compute_total_norm, scale_to_norm
 from anabranch.optim.factories import SchedulerFactory
 from anabranch.optim.named import make_named_optimizer
 from anabranch.optim.partition import Cuts, Partition, divide_weights
@@ -56,8 +56,13 @@ class FlatOptimizer:
     """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments.
 
     `scheduler` creates a torch scheduler that steps after every update, in place of the schedule of `rule`.
+
+    Attributes:
+        norm_mode: When to record the gradient's norm for `take_norm`.
     """
 
+    norm_mode: NormMode = "clipped"
+    _norm: Tensor | None = None
     _partition: Partition | None = None  # If it is set, `_weights` and `_sizes` describe only this rank's slice.
 
     def __init__(
@@ -155,14 +160,35 @@ class FlatOptimizer:
         """
         length = self._length
         if self._partition:
-            gradient, length = gradient[self._partition.own], partial(self._partition.compute_total_norm, self._sizes)
+            slices, clips = self._partition, self._rule.clip_norm is not None  # Clipping cuts between parameters.
+            gradient = gradient[slices.own]
+            length = partial(slices.compute_total_norm if clips else slices.compute_norm_of_slices, self._sizes)
         if not self._weights.is_meta:
             if self._rule.clip_norm is not None:
-                clip(gradient, self._rule.clip_norm, length)
+                scale_to_norm(gradient, self._rule.clip_norm, norm := length(gradient))
+                self._norm = norm if self._norm is None else self._norm
+            elif self._needs_norm:
+                self._norm = length(gradient)
             self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
         self.advance_step()
+
+    @property
+    def _needs_norm(self) -> bool:
+        return self.norm_mode != "clipped" and self._norm is None
+
+    def record_norm(self, gradient: Tensor) -> None:
+        """Record the norm of `gradient` [P] for the log, if `step` will get something else, such as its signs."""
+        if self.norm_mode == "clipped":  # Clipping will compute the norm of the wrong tensor, so hide that.
+            self._norm = torch.tensor(torch.nan, device="cpu")
+        elif not gradient.is_meta:
+            self._norm = self._length(gradient)
+
+    def take_norm(self) -> Tensor | None:
+        """Return the norm, before clipping, of the first gradient since the last call. None or NaN if it is unknown."""
+        norm, self._norm = self._norm, None
+        return norm
 
     def advance_step(self) -> None:
         """Advance a schedule in steps by one update. `step` does this, so call it only for a step that is left out."""
@@ -244,6 +270,10 @@ class FlatOptimizer:
             return False
         if self._schedules.user_schedulers:  # A scheduler may set a momentum.
             return False
+        if self.norm_mode == "collective":  # Other ranks may call `step`, and wait for this one's share of the norm.
+            return False
+        if self._needs_norm:  # Flattening gives the rounding of `step`.
+            self._norm = combine_norms([gradient.reshape(-1) for gradient in gradients])
         torch._foreach_add_(weights, gradients, alpha=-self.learning_rate)
         self.advance_step()
         return True

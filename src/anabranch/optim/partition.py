@@ -64,9 +64,17 @@ class Partition:
         """Return the L2 norm of the flat tensor of which each rank passes its slice. Collective.
 
         `sizes` comes from `count_own`. If the slices hold whole parameters, the result has the bits of
-        `clipping.compute_total_norm`, because the other ranks add zeros to each parameter's norm.
+        `clipping.compute_total_norm`, because the other ranks add zeros to each parameter's norm. Otherwise use
+        `compute_norm_of_slices`.
         """
         norms = torch.stack(torch._foreach_norm(own.split_with_sizes(sizes)))
         self.comm.allreduce(norms, "sum")
         total_norm: Tensor = torch.linalg.vector_norm(norms)
+        return total_norm
+
+    def compute_norm_of_slices(self, sizes: list[int], own: Tensor) -> Tensor:
+        """Like `compute_total_norm`, but also for slices that cut through parameters, and in no simulated time."""
+        squares = torch.stack(torch._foreach_norm(own.split_with_sizes(sizes))).double().square_()
+        get_untimed(self.comm).allreduce(squares, "sum")
+        total_norm: Tensor = torch.linalg.vector_norm(squares.sqrt_().to(own.dtype))
         return total_norm

@@ -24,6 +24,7 @@ from anabranch.utils.formatting import (
     METRIC_LABELS,
     format_count,
     format_likelihood_lines,
+    format_mfu_peak,
     format_regression_metrics,
     format_throughput,
     shell_quote,
@@ -60,7 +61,7 @@ def write_results(
         earlier_seconds: Training time spent before the run was resumed. The tasks' times include it.
         preparation: Description of how the data were read and preprocessed, if known.
         metrics: Additional test metrics that the user requested.
-        scores: Built-in test metrics other than the error, by their keys in the summary.
+        scores: Built-in test metrics other than the error, and speeds in tokens, by their keys in the summary.
     """
     tensors = {
         prefix + name: tensor
@@ -168,7 +169,11 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         lines.append(f"  {task['task']:<22} {task_text}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0
-    lines.append(f"{summary['seconds']:.1f} s of training, {format_throughput(rate)} samples/s")
+    tokens = f", {format_throughput(summary['tokens_per_second'])} tokens/s" if summary.get("tokens_per_second") else ""
+    lines.append(f"{summary['seconds']:.1f} s of training, {format_throughput(rate)} samples/s{tokens}")
+    lines += (
+        wrap_lines(f"MFU {summary['mfu']:.1%} of {format_mfu_peak(summary)}", COLUMNS) if summary.get("mfu") else []
+    )
     if is_detailed:
         lines += [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
     lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]

@@ -84,6 +84,13 @@ def format_throughput(rate: float) -> str:
     return f"{rate:,.0f}" if rate >= 9.95 else f"{rate:.2g}"
 
 
+def format_mfu_peak(summary: Mapping[str, Any]) -> str:
+    """Format the peak that the MFU in a run's `summary` refers to, as in "989 TFLOP/s (data sheet of 1 x H100)"."""
+    peak = summary["mfu_peak_flop_per_second"]
+    scale, unit = (1e12, "TFLOP/s") if peak >= 1e13 else (1e9, "GFLOP/s")
+    return f"{format_throughput(peak / scale)} {unit} ({summary['mfu_peak_source']})"
+
+
 def format_regression_metrics(scores: Mapping[str, float | None]) -> str:
     """Format regression metrics, for example as 'R² 0.812, mean absolute error 31,200'."""
     r2 = "unknown" if scores["r2"] is None else f"{scores['r2']:.3f}"

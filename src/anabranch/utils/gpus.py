@@ -68,6 +68,11 @@ def using(local_rank: int, module: torch.nn.Module | None = None) -> Iterator[No
         _SELECTED.reset(token)
 
 
+def get_id(device: torch.device) -> str:
+    """Return an id of a GPU that is the same in all processes, whichever devices each of them can see."""
+    return str(torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else device)
+
+
 def name(device: torch.device) -> str:
     """Return the product name of a GPU, or the device type for other devices."""
     return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type

@@ -233,16 +233,24 @@ def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def build_step_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the minibatch loss against the training step. Return an empty list unless there is exactly one run."""
-    if len(runs) != 1 or not runs[0].steps:
+    """Plot the minibatch loss and the gradient norm by step. Return an empty list unless there is exactly one run."""
+    if len(runs) != 1:
         return []
-    series = [
-        Series(task, [step for step, _ in points], [loss for _, loss in points], markers=False)
-        for task, points in runs[0].steps.items()
-    ]
-    note = "Loss on the first rank, averaged into at most 100 points per task."
-    steps = Axis("training step")
-    return [build_line_chart("steps", "Minibatch loss", note, series, steps, Axis("loss", log=suits_log_axis(series)))]
+    loss_note = "Loss on the first rank, averaged into at most 100 points per task."
+    norm_note = "Norm on the first worker, before clipping. Each of at most 100 points is the maximum of its steps."
+    charts = []
+    for key, title, note, quantity, curves in (
+        ("steps", "Minibatch loss", loss_note, "loss", runs[0].steps),
+        ("gradient-norm", "Gradient norm", norm_note, "gradient norm", runs[0].gradient_norms),
+    ):
+        series = [
+            Series(task, [step for step, _ in points], [value for _, value in points], markers=False)
+            for task, points in curves.items()
+        ]
+        if series:
+            axes = Axis("training step"), Axis(quantity, log=suits_log_axis(series))
+            charts.append(build_line_chart(key, title, note, series, *axes))
+    return charts
 
 
 METRIC_NOTES = {

@@ -30,6 +30,7 @@ class Run:
         environment: Software versions and hardware.
         evaluation: Evaluation results on the held-out set.
         simulation_metrics: Virtual-time metrics, if the run is part of a simulation.
+        gradient_norms: Up to `MAX_LOSS_POINTS` pairs (step, highest gradient norm) for each task that recorded them.
     """
 
     folder: Path
@@ -42,6 +43,7 @@ class Run:
     environment: Json | None = None
     evaluation: Json | None = None
     simulation_metrics: Json | None = None
+    gradient_norms: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
 
     @property
     def tasks(self) -> list[str]:
@@ -77,7 +79,7 @@ def get_common_split(runs: Sequence[Run]) -> str:
 def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
     """Read a finished or unfinished run. Pass `steps=False` to skip the per-step losses, which is faster."""
     directory = RunDirectory(folder)
-    epochs, losses, traffic = _group_record(directory, steps=steps)
+    epochs, losses, norms, traffic = _group_record(directory, steps=steps)
     return Run(
         folder,
         name or folder.resolve().name,
@@ -89,25 +91,28 @@ def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
         read_json(directory.environment),
         read_json(directory.evaluation),
         read_json(directory.simulation),
+        {task: points for task, values in norms.items() if (points := bin_norms(values))},
     )
 
 
 def _group_record(
     directory: RunDirectory, *, steps: bool
-) -> tuple[list[Json], dict[str, list[float]], dict[str, Json]]:
-    """Read the run's log, and return its per-epoch entries, per-step losses and communication statistics.
+) -> tuple[list[Json], dict[str, list[float]], dict[str, list[float]], dict[str, Json]]:
+    """Read the run's log, and return its per-epoch entries, per-step losses and norms, and traffic statistics.
 
-    The losses and the statistics are keyed by training phase.
+    The last three are keyed by training phase. A gradient norm that was not recorded is NaN.
     """
     epochs, losses, traffic = list[Json](), dict[str, list[float]](), dict[str, Json]()
+    norms = dict[str, list[float]]()
     for line in directory.read_record(steps=steps):
         if line["kind"] == "step":
             losses.setdefault(line["task"], []).append(line["loss"])
+            norms.setdefault(line["task"], []).append(line.get("gradient_norm", np.nan))
         elif line["kind"] == "epoch":
             epochs.append(line)
         elif line["kind"] == "traffic":
             traffic[line["task"]] = line
-    return epochs, losses, traffic
+    return epochs, losses, norms, traffic
 
 
 def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
@@ -115,9 +120,17 @@ def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
 
     Return (last step, mean loss) for each bin. The bins have about equal sizes.
     """
-    bins = np.array_split(np.asarray(losses, dtype=np.float64), min(MAX_LOSS_POINTS, len(losses)) or 1)
-    ends = np.cumsum([len(values) for values in bins])
-    return [(float(end), float(values.mean())) for end, values in zip(ends, bins, strict=True) if len(values)]
+    return [(end, float(values.mean())) for end, values in _split_into_bins(losses) if len(values)]
+
+
+def bin_norms(norms: Sequence[float]) -> list[tuple[float, float]]:
+    """Downsample gradient norms like `bin_losses`, but keep each bin's maximum, so that spikes stay visible."""
+    return [(end, float(np.nanmax(values))) for end, values in _split_into_bins(norms) if not np.isnan(values).all()]
+
+
+def _split_into_bins(values: Sequence[float]) -> list[tuple[float, NDArray[np.float64]]]:
+    bins = np.array_split(np.asarray(values, dtype=np.float64), min(MAX_LOSS_POINTS, len(values)) or 1)
+    return list(zip(map(float, np.cumsum([len(each) for each in bins])), bins, strict=True))
 
 
 def read_tensors(path: Path, endings: Sequence[str] = ("",)) -> dict[str, NDArray[Any]]:

@@ -21,6 +21,7 @@ from anabranch.utils.formatting import (
     format_count,
     format_duration,
     format_likelihood_lines,
+    format_mfu_peak,
     format_regression_metrics,
 )
 
@@ -287,12 +288,15 @@ def build_tiles(run: Run) -> tuple[Tile, ...]:
         return (workers, Tile(f"{get_unit([run]).capitalize()}s so far", format_progress(run).split()[0]))
     error = [] if summary["test_error"] is None else [_error_tile(run, summary)]
     rate = Tile("Throughput", f"{summary['samples_per_second'] or 0:,.0f}", "examples per second")
+    if summary.get("tokens_per_second"):
+        rate = Tile("Throughput", f"{summary['tokens_per_second']:,.0f}", "tokens per second")
+    mfu = [Tile("MFU", f"{summary['mfu']:.1%}", f"of {format_mfu_peak(summary)}")] if summary.get("mfu") else []
     threads = format_count(summary["threads"], "thread")
     time = Tile("Training time", format_duration(summary["seconds"]), f"{threads} per process, {summary['dtype']}")
     unit = get_length_unit(summary["tasks"])
     counts = [task[unit] for task in summary["tasks"]]
     parts = f"{' + '.join(map(str, counts))} in {len(counts)} tasks" if counts[1:] else ""
-    return (*error, time, rate, workers, Tile(unit.capitalize(), f"{sum(counts):,}", parts))
+    return (*error, time, rate, *mfu, workers, Tile(unit.capitalize(), f"{sum(counts):,}", parts))
 
 
 def _error_tile(run: Run, summary: Json) -> Tile:

@@ -1,6 +1,5 @@
 """Descriptions of simulated clusters, and cost models for computation and communication on them."""
 
-from anabranch.simulation.cluster.accelerators import Accelerator, get_accelerator
 from anabranch.simulation.cluster.customize import customize_cluster
 from anabranch.simulation.cluster.description import (
     AugmentationSpeed,
@@ -29,6 +28,7 @@ from anabranch.simulation.cluster.workers import (
     step_seconds,
     update_seconds,
 )
+from anabranch.utils.accelerators import Accelerator, get_accelerator
 
 __all__ = [
     "Accelerator",

@@ -10,9 +10,9 @@ from typing import Literal, get_args
 from anabranch.errors import UsageError
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import checks
-from anabranch.simulation.cluster.accelerators import Accelerator
 from anabranch.simulation.cluster.disturbances import Failure as Failure
 from anabranch.simulation.cluster.disturbances import Straggling as Straggling
+from anabranch.utils.accelerators import Accelerator
 
 Allreduce = Literal["ordered", "cheapest", "master", "nccl", "gloo", "mpi"]
 Interconnect = Literal["nvswitch", "nvlink", "pcie"]

@@ -2,7 +2,7 @@
 
 import math
 
-from anabranch.simulation.cluster.accelerators import Accelerator
+from anabranch.utils.accelerators import Accelerator
 
 MATMUL_EFFICIENCY = 0.8
 """Share of the peak FLOP/s that very large matmuls sustain."""

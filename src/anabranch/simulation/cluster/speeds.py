@@ -4,9 +4,9 @@ from dataclasses import fields, replace
 from functools import partial
 
 from anabranch.objectives import Precision
-from anabranch.simulation.cluster.accelerators import Accelerator
 from anabranch.simulation.cluster.description import Cluster, Nodes, Speed
 from anabranch.simulation.cluster.roofline import time_kernels
+from anabranch.utils.accelerators import Accelerator
 
 # Assumed reads and writes of GPU memory per value and step.
 _ACTIVATION_ACCESSES = 8  # a matmul and a nonlinearity each write it and its gradient, and all four are read

@@ -9,10 +9,10 @@ from typing import Any
 import tomli_w
 
 from anabranch.errors import CheckpointError, UsageError, flag, unknown_name
-from anabranch.simulation.cluster.accelerators import get_accelerator
 from anabranch.simulation.cluster.collectives import OPERATIONS
 from anabranch.simulation.cluster.description import Cluster
 from anabranch.simulation.cluster.units import convert_units
+from anabranch.utils.accelerators import get_accelerator
 from anabranch.utils.formatting import capitalize_first
 from anabranch.utils.toml import dump_dataclass, load_dataclass, read_tables
 

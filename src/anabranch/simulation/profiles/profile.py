@@ -4,10 +4,8 @@ import math
 from dataclasses import dataclass, field
 
 from anabranch.errors import UsageError
+from anabranch.models.operation_counter import BYTES_PER_VALUE as BYTES_PER_VALUE
 from anabranch.models.transformer_shape import TransformerShape
-
-BYTES_PER_VALUE = 2
-"""Size of a floating-point activation in all profiles, as in 16-bit training. Scale the bytes for other dtypes."""
 
 
 @dataclass(frozen=True)

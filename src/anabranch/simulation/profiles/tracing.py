@@ -14,11 +14,11 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
 from anabranch.models.copying import copy_module
 from anabranch.models.meta import MetaWeights, batch_for_meta, copy_to_meta, has_meta_weights
+from anabranch.models.meta_kernels import FusedKernels
+from anabranch.models.operation_counter import LayerCount, OperationCounter
 from anabranch.objectives import Loss
 from anabranch.objectives.factors import linear_layers
 from anabranch.objectives.model_loss import call_module, logits_of, loss_of
-from anabranch.simulation.profiles.counter import LayerCount, OperationCounter
-from anabranch.simulation.profiles.fused import FusedKernels
 from anabranch.simulation.profiles.profile import LayerProfile
 from anabranch.training.input_types import without_compilation
 from anabranch.training.model_checks import preserving_module_and_rng

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from anabranch.errors import UsageError, find_closest_name
 from anabranch.strategies import EpochReport, Throughput
@@ -102,6 +102,15 @@ class Epoch:
         )
 
 
+class TokenRates(Protocol):
+    """What the built-in callbacks need to report a speed in tokens. `training.tokens.TokenMeter` documents it."""
+
+    length: int
+    workers: int | None
+
+    def compute_mfu(self, examples_per_second: float) -> float | None: ...
+
+
 class Callback:
     """Base class for training callbacks. Override the hooks that you need; the others do nothing.
 
@@ -149,8 +158,8 @@ class Callback:
     def on_step(self, task: str, step: Step) -> None:
         """Handle one training step (a weight update) on rank 0.
 
-        `task` is the name of the task, and `step` has the loss and the number of examples of the minibatch. On a GPU,
-        steps are reported in groups, after they have run.
+        `task` is the name of the task, and `step` has the loss, the gradient norm and the number of examples of the
+        minibatch. On a GPU, steps are reported in groups, after they have run.
         """
 
     def evaluate(self, epoch: Epoch) -> Epoch:

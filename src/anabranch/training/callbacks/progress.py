@@ -12,7 +12,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRe
 from rich.text import Text
 
 from anabranch.strategies import Throughput
-from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, TokenRates
 from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, format_count, format_throughput
 from anabranch.utils.launch import TERMINAL
@@ -86,10 +86,17 @@ class Display(Callback):
     Attributes:
         verbose: Whether to show each rank's throughput after an epoch.
         split: Name of the data split on which an epoch's test scores are measured.
+        tokens: If it is set, speeds are shown in tokens, and also between the ends of epochs.
     """
 
     verbose = False
     split = "test"
+    tokens: TokenRates | None = None
+
+    def _format_speeds(self, examples_per_second: float) -> tuple[str, str]:
+        """Return a speed with the long and with the short form of its unit."""
+        speed = format_throughput(examples_per_second * (self.tokens.length if self.tokens else 1))
+        return (f"{speed} tokens/s", f"{speed} tok/s") if self.tokens else (f"{speed} samples/s", f"{speed}/s")
 
     def print_status(self, text: str) -> None:
         """Print a status line."""
@@ -131,6 +138,12 @@ class RateMeter:
         self._began, self._examples = time.monotonic(), 0
         # A task that resumes mid-epoch processes only this fraction of its first epoch.
         self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)
+        self._own_examples = 0
+
+    def update_step(self, step: Step, workers: int) -> float:
+        """Count a step of this rank, and return the mean examples per second if all `workers` take the same steps."""
+        self._own_examples += step.examples
+        return workers * self._own_examples / max(time.monotonic() - self._began, 1e-9)
 
     def update(self, examples: int, *, whole: bool = False) -> float:
         """Count an epoch of `examples` examples, and return the mean examples per second so far.
@@ -180,13 +193,28 @@ class PlainDisplay(Display):
         self.print_status(f"{task.name}: up to {size}{done}")
         self._task, self._began = task, time.monotonic()
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
+        # An epoch of a language model may take days. Its line says more than a step's, so it has the priority.
+        self._next_step = self._next + self.pause
+
+    def on_step(self, task: str, step: Step) -> None:
+        if not (self.tokens and self.tokens.workers):
+            return
+        rate, now = self._rate.update_step(step, self.tokens.workers), time.monotonic()
+        if now < self._next_step:
+            return
+        self._next_step = now + self.pause
+        done, limit = step.index + 1, self._task.max_steps or self._task.max_epochs * self._task.steps_per_epoch
+        left = (now - self._began) / max(1, done - _count_completed_steps(self._task)) * (limit - done)
+        status = f"{task}: step {done:,}/{limit:,}, loss {step.loss:.4g}"
+        lines = [f"{status}, {speed}, {left:.0f} s left" for speed in self._format_speeds(rate)]
+        self._print_progress(next((line for line in lines if len(line) <= COLUMNS), status))
 
     def on_epoch(self, epoch: Epoch) -> None:
         rate = self._rate.update(epoch.examples, whole=bool(epoch.evaluation))
         now = time.monotonic()
         if now < self._next and not epoch.last:
             return
-        self._next = now + self.pause
+        self._next, self._next_step = now + self.pause, now + 2 * self.pause
         task = self._task
         start, position, limit = (
             (_count_completed_steps(task), epoch.steps, task.max_steps)
@@ -202,11 +230,11 @@ class PlainDisplay(Display):
         if scores:
             status += f", {self.split} {scores.pop(0)}"
         # If the line would wrap, shorten or omit the throughput, then omit metrics, and then the time left.
-        speed = format_throughput(rate)
+        long, short = self._format_speeds(rate)
         lines = [
             ", ".join([status, *scores[:count], *throughput, ending])
             for count in range(len(scores), -1, -1)
-            for throughput in ([f"{speed} samples/s"], [f"{speed}/s"], [])
+            for throughput in ([long], [short], [])
         ] + [status]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
         for line in format_rank_lines(epoch.workers if self.verbose else ()):
@@ -275,7 +303,7 @@ class BarDisplay(Display):
 
     def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
-        self._task, self._rate = task, RateMeter(task)
+        self._task, self._rate, self._score = task, RateMeter(task), ""
         self._bar = self._progress.add_task(
             task.name,
             total=task.max_steps or task.max_epochs * task.steps_per_epoch,
@@ -287,16 +315,23 @@ class BarDisplay(Display):
 
     def on_step(self, task: str, step: Step) -> None:
         self._progress.advance(self._bar)
+        if self.tokens and self.tokens.workers:
+            self._progress.update(
+                self._bar,
+                epoch=_format_position(self._task, step.epoch, step.index + 1),
+                error=f"loss {step.loss:.4g}{self._score}",
+                rate=self._format_speeds(self._rate.update_step(step, self.tokens.workers))[1],
+            )
 
     def on_epoch(self, epoch: Epoch) -> None:
         self._progress.ranks = format_rank_lines(epoch.workers if self.verbose else ())
         # In 80 columns, each value has room for only one short word.
-        score = "".join(f" {_SHORT_SPLITS[self.split]} {value}" for _, value in _format_scores(epoch)[:1])
+        self._score = "".join(f" {_SHORT_SPLITS[self.split]} {value}" for _, value in _format_scores(epoch)[:1])
         self._progress.update(
             self._bar,
             epoch=_format_position(self._task, epoch.number, epoch.steps),
-            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}{score}",
-            rate=f"{format_throughput(self._rate.update(epoch.examples, whole=bool(epoch.evaluation)))}/s",
+            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}{self._score}",
+            rate=self._format_speeds(self._rate.update(epoch.examples, whole=bool(epoch.evaluation)))[1],
         )
         if epoch.last:  # The task may converge before its maximum number of epochs.
             self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)

@@ -4,8 +4,9 @@
 {"kind": "epoch", "task": …, "epoch": 0, "error": 19.7, "loss": …, "examples": 60000, …, "seconds": 4.1}
 {"kind": "traffic", "task": …, "examples": {"computed": …}, "staleness": {"0": 17, …}, "pushes_per_second": …}
 
-On a parameter server, a step is an applied push. A "traffic" line ends an asynchronous task. An epoch line may also
-have "virtual_clock" (seconds on a simulated cluster), "test_error", "test_loss" and "metrics" (if they were measured),
+On a parameter server, a step is an applied push. A step line has "gradient_norm" if that was measured and is finite.
+A "traffic" line ends an asynchronous task. An epoch line may also have
+"virtual_clock" (seconds on a simulated cluster), "test_error", "test_loss" and "metrics" (if they were measured),
 "figures" (statistics from the strategy), and "waiting" (the fraction of their time that the ranks spent waiting).
 With `eval_every`, there is an "epoch" line for each evaluation instead, which "evaluation" numbers from 1.
 """
@@ -13,7 +14,9 @@ With `eval_every`, there is an "epoch" line for each evaluation instead, which "
 import dataclasses
 import hashlib
 import json
+import math
 import os
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +30,7 @@ MAX_FAILOVER_STEPS = 32  # limit on buffered steps when they are sent to a stand
 MAX_BUFFERED_STEPS = (
     1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
 )
+MAX_BUFFERED_SECONDS = 5.0  # Slow steps are written sooner, so that the log can be followed.
 _CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
 _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood", "evaluation")
@@ -53,6 +57,7 @@ class Recorder(Callback):
     def __init__(self, path: Path, prefix: LogPrefix | None = None) -> None:
         self._path, self._length = path, prefix.length if prefix else 0
         self._buffered: list[tuple[str, Step]] = []
+        self._written_at = time.monotonic()
         self._digest = _verify_prefix(path, prefix) if prefix else hashlib.sha256()
         try:
             with path.open("ab") as file:
@@ -62,7 +67,7 @@ class Recorder(Callback):
 
     def on_step(self, task: str, step: Step) -> None:
         self._buffered.append((task, step))
-        if len(self._buffered) >= MAX_BUFFERED_STEPS:
+        if len(self._buffered) >= MAX_BUFFERED_STEPS or time.monotonic() - self._written_at >= MAX_BUFFERED_SECONDS:
             self._write(to_disk=False)
 
     def on_epoch(self, epoch: Epoch) -> None:
@@ -99,8 +104,8 @@ class Recorder(Callback):
 
     def _write(self, end: bytes = b"", *, to_disk: bool) -> None:
         """Append the buffered steps and then the bytes `end` to the log file. If `to_disk` is true, also fsync it."""
-        content = b"".join(_encode_line(_step_line(task, step)) for task, step in self._buffered) + end
-        self._buffered = []
+        content = b"".join(_encode_line(make_step_line(task, step)) for task, step in self._buffered) + end
+        self._buffered, self._written_at = [], time.monotonic()
         try:
             with self._path.open("ab") as file:
                 file.write(content)
@@ -128,9 +133,13 @@ def make_epoch_line(epoch: Epoch) -> dict[str, Any]:
     return line | {"seconds": round(epoch.seconds, 4)}
 
 
-def _step_line(task: str, step: Step) -> dict[str, Any]:
+def make_step_line(task: str, step: Step) -> dict[str, Any]:
+    """Return the line of `steps.jsonl` for a step."""
     line = {"kind": "step", "task": task, "epoch": step.epoch, "step": step.index, "loss": step.loss}
-    return line | {"examples": step.examples}
+    line["examples"] = step.examples
+    if step.gradient_norm is not None and math.isfinite(step.gradient_norm):
+        line["gradient_norm"] = step.gradient_norm
+    return line
 
 
 def _encode_line(line: dict[str, Any]) -> bytes:

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from anabranch.errors import Interrupted, UsageError, flag
-from anabranch.training.callbacks.base import Callback, Epoch
-from anabranch.training.callbacks.recorder import make_epoch_line
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, TokenRates
+from anabranch.training.callbacks.recorder import make_epoch_line, make_step_line
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import read_record
+from anabranch.types import Step
 from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
 
@@ -25,6 +26,24 @@ if TYPE_CHECKING:
 
 LOGGED_KEYS = ("loss", "error", "test_error", "test_loss", "log_likelihood", "learning_rate", "waiting", "staleness")
 """Keys of an epoch's line in `steps.jsonl` that are logged to trackers, if the line has them."""
+
+
+def is_logged_step(number: int) -> bool:
+    """Return whether trackers get the step `number`, counted from 1.
+
+    They get the first 100 steps, every 10th up to 10,000, every 100th up to 100,000, and so on.
+    """
+    return number <= 100 or number % max(10, 10 ** (len(str(number)) - 3)) == 0
+
+
+def _get_step_scalars(line: dict[str, Any]) -> dict[str, float | None]:
+    return {"step_loss": line["loss"], "gradient_norm": line.get("gradient_norm")}
+
+
+def _get_token_scalars(tokens: TokenRates | None, examples: int, seconds: float) -> dict[str, float | None]:
+    if tokens is None or seconds <= 0:
+        return {}
+    return {"tokens_per_second": examples * tokens.length / seconds, "mfu": tokens.compute_mfu(examples / seconds)}
 
 
 def check_tensorboard() -> None:
@@ -37,15 +56,15 @@ def check_tensorboard() -> None:
 
 
 class TensorBoardWriter(Callback):
-    """A callback that writes each epoch's metrics to TensorBoard event files in `folder`.
+    """A callback that writes the metrics of epochs and steps to TensorBoard event files in `folder`.
 
     A resumed run rebuilds the event files from the step log at `record`, which ends at the checkpoint, so no epoch is
     missing or duplicated. TensorBoard's step is the epoch within the task, from 1, or the number of updates with
-    `eval_every`.
+    `eval_every` and for the metrics of steps.
     """
 
-    def __init__(self, folder: Path, record: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, record: Path, tokens: TokenRates | None = None) -> None:
+        self._folder, self._tokens = folder, tokens
         self._previous: tuple[str, float] = ("", 0.0)  # task name and elapsed seconds of the previous epoch
         self._epochs = 0
         try:
@@ -54,12 +73,16 @@ class TensorBoardWriter(Callback):
             self._writer = _writer(folder)
         except OSError as error:
             raise storage_error(folder, error) from error
-        lines = list(read_record(record))
+        lines = [x for x in read_record(record, steps=True) if x["kind"] != "step" or is_logged_step(x["step"] + 1)]
         self._origin = time.time() - _total_seconds(lines)  # Backdate earlier epochs as if the run had never paused.
         self._elapsed = 0.0
         for line in lines:
             self._write_line(line)
         self._origin = 0.0
+
+    def on_step(self, task: str, step: Step) -> None:
+        if is_logged_step(step.index + 1):
+            self._write_line(make_step_line(task, step))
 
     def on_epoch(self, epoch: Epoch) -> None:
         self._write_line(make_epoch_line(epoch))
@@ -75,14 +98,18 @@ class TensorBoardWriter(Callback):
             scalars = {"mean_staleness": line.get("mean_staleness"), "mean_waiting": line.get("waiting")}
         elif line["kind"] == "epoch":
             scalars = self._get_epoch_scalars(line)
+        elif line["kind"] == "step":
+            scalars = _get_step_scalars(line)
         else:
             return
+        position = line["step"] + 1 if line["kind"] == "step" else self._epochs
         for name, value in scalars.items():
             if value is not None:
                 tag = f"{make_task_tag(line['task'])}/{name}"
                 walltime = self._origin + self._elapsed if self._origin else None
-                self._writer.add_scalar(tag, value, self._epochs, walltime=walltime)
-        self._writer.flush()
+                self._writer.add_scalar(tag, value, position, walltime=walltime)
+        if line["kind"] != "step":
+            self._writer.flush()
 
     def _get_epoch_scalars(self, line: dict[str, Any]) -> dict[str, float | None]:
         task, previous_seconds = self._previous
@@ -90,6 +117,7 @@ class TensorBoardWriter(Callback):
         self._previous, self._epochs = (line["task"], line["seconds"]), _get_position(line)
         self._elapsed += seconds
         scalars: dict[str, float | None] = line.get("metrics", {}) | {name: line.get(name) for name in LOGGED_KEYS}
+        scalars |= _get_token_scalars(self._tokens, line["examples"], seconds)
         return scalars | {"samples_per_second": line["examples"] / seconds if seconds > 0 else None}
 
 
@@ -101,7 +129,7 @@ def _get_position(line: dict[str, Any]) -> int:
 def _writer(folder: Path) -> "SummaryWriter":
     from torch.utils.tensorboard import SummaryWriter  # The import takes a second or two.
 
-    return SummaryWriter(str(folder))
+    return SummaryWriter(str(folder), flush_secs=10)
 
 
 def make_task_tag(task: str) -> str:
@@ -145,8 +173,9 @@ class Tracker(Callback):
     It logs to the tracker's active run, or starts a new run if there is none.
     """
 
-    def __init__(self, name: str, config: Config) -> None:
-        self._name = name
+    def __init__(self, name: str, config: Config, tokens: TokenRates | None = None) -> None:
+        self._name, self._tokens = name, tokens
+        self._seconds: float | None = 0.0  # training time at the previous epoch; None if that preceded a resume
         self._service: _Service | None = None
         self._failed = False
         self._outer_error = sys.exception()  # Training may have been started from an except block.
@@ -161,13 +190,26 @@ class Tracker(Callback):
         except Exception as error:
             notice(f"{self._name} did not store the options ({error!r}). Epochs are still logged.")
 
+    def on_task_begin(self, task: TaskInfo) -> None:
+        self._seconds = None if task.completed_epochs or task.completed_steps else 0.0
+
+    def on_step(self, task: str, step: Step) -> None:
+        if is_logged_step(step.index + 1):
+            self._log(task, _get_step_scalars(make_step_line(task, step)), step.index + 1, "step")
+
     def on_epoch(self, epoch: Epoch) -> None:
         line = make_epoch_line(epoch)
         scalars = line.get("metrics", {}) | {name: line.get(name) for name in (*LOGGED_KEYS, "seconds")}
-        tagged = {f"{make_task_tag(epoch.task)}/{name}": value for name, value in scalars.items() if value is not None}
+        if self._seconds is not None:
+            scalars |= _get_token_scalars(self._tokens, epoch.examples, epoch.seconds - self._seconds)
+        self._seconds = epoch.seconds
+        self._log(epoch.task, scalars, _get_position(line), "step" if epoch.evaluation else "epoch")
+
+    def _log(self, task: str, scalars: Mapping[str, float | None], position: int, unit: str) -> None:
+        tagged = {f"{make_task_tag(task)}/{name}": value for name, value in scalars.items() if value is not None}
         if self._service and not self._failed:
             with self._stop_on_error():
-                self._service.log_metrics(tagged, _get_position(line), "step" if epoch.evaluation else "epoch")
+                self._service.log_metrics(tagged, position, unit)
 
     def on_train_end(self) -> None:
         """Close the Weights & Biases or MLflow run if this callback opened it.

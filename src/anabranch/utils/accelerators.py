@@ -1,10 +1,9 @@
-"""GPUs of simulated clusters: their data sheets, and the lookup of a GPU by its name."""
+"""The data sheets of GPUs, and the lookup of a GPU by its name."""
 
 import re
 from dataclasses import dataclass, replace
 
 from anabranch.errors import UsageError, unknown_name
-from anabranch.simulation.cluster import checks
 
 _DTYPES = {
     **{name: name for name in ("float64", "float32", "tf32", "float16", "bfloat16", "fp8")},
@@ -46,8 +45,10 @@ class Accelerator:
 
     def __post_init__(self) -> None:
         for key, value in vars(self).items():
-            if key != "name" and value is not None:
-                checks.check_positive(f"The value '{key}' of the accelerator {self.name}", value)
+            if key != "name" and value is not None and not value > 0:
+                raise UsageError(
+                    f"The value '{key}' of the accelerator {self.name} must be greater than 0, got {value}."
+                )
 
     def get_peak_rate(self, dtype: object) -> float:
         """Return the peak FLOP/s for a torch dtype or a name such as "bf16", "bf16-mixed", "float16" or "tf32".
@@ -58,7 +59,8 @@ class Accelerator:
             UsageError: If the dtype is unknown, or is float64 and the GPU has no rate for it.
         """
         name = str(dtype).lower().removeprefix("torch.").removesuffix("-mixed")
-        checks.check_name("dtype", name, _DTYPES)
+        if name not in _DTYPES:
+            raise unknown_name("dtype", name, _DTYPES)
         key = _DTYPES[name]
         while (rate := getattr(self, key)) is None:
             if key not in _FALLBACKS:

@@ -13,7 +13,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
-from anabranch.simulation.profiles.profile import BYTES_PER_VALUE
+BYTES_PER_VALUE = 2
+"""Size of a floating-point activation in all profiles, as in 16-bit training. Scale the bytes for other dtypes."""
 
 # Operations that do much more arithmetic than they read and write. All others cost only their memory traffic.
 _EXPENSIVE = re.compile(
@@ -74,6 +75,7 @@ class OperationCounter(TorchDispatchMode):
         layers: The counts, in the order of the forward pass.
         uncounted: Names of the operations whose FLOPs are unknown.
         is_backward: Whether the backward pass has begun. The caller sets it.
+        recomputed_flops: The part of the layers' backward FLOPs that repeats the forward pass.
     """
 
     supports_higher_order_operators = True
@@ -81,6 +83,7 @@ class OperationCounter(TorchDispatchMode):
     def __init__(self, module: nn.Module) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.layers, self.uncounted, self.is_backward = [LayerCount("input")], set[str](), False
+        self.recomputed_flops = 0
         self.unused = {id(p): (name.rpartition(".")[0] or name, p) for name, p in module.named_parameters()}
         self._weights = {_get_storage_id(p) for p in module.parameters()}
         self._stored: dict[int, Tensor] = {}  # Holding the tensors keeps the ids of their storages unique.
@@ -105,7 +108,13 @@ class OperationCounter(TorchDispatchMode):
         else:
             outputs = _find_tensors(result)
             self.record(flops, inputs, outputs, reads=outputs if name in _LOOKUPS else None)
+            self.recomputed_flops += flops * self.is_recomputing
         return result
+
+    @property
+    def is_recomputing(self) -> bool:
+        """Whether activation checkpointing is repeating the forward pass. Only then does autograd build a graph."""
+        return self.is_backward and torch.is_grad_enabled()
 
     def record(
         self, flops: int, inputs: list[Tensor], outputs: list[Tensor], reads: list[Tensor] | None = None

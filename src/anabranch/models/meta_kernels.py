@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from anabranch.simulation.profiles.counter import OperationCounter, count_attention_flops
+from anabranch.models.operation_counter import OperationCounter, count_attention_flops
 
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
 _CALLERS = (F.multi_head_attention_forward, torch.autograd.backward)  # Checkpointing repeats the forward pass.
@@ -30,6 +30,8 @@ class FusedKernels(TorchFunctionMode):
             named = dict(zip(("query", "key", "value", "attn_mask"), args, strict=False)) | kwargs
             query, key, value = named["query"], named["key"], named["value"]
             if query.is_meta and query.shape[:-3] == key.shape[:-3] and query.shape[:-2] >= key.shape[:-2]:
+                if self._counter.is_recomputing:
+                    self._counter.recomputed_flops += sum(count_attention_flops(query, key, value))
                 return _Attention.apply(self._counter, query, key, value, named.get("attn_mask"))  # type: ignore[no-untyped-call]
         elif func in _RECURRENT and len(args) == 9 and isinstance(args[3], bool) and args[0].is_meta:  # not packed
             return _run_recurrent(*args)
