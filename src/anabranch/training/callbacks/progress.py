@@ -95,8 +95,12 @@ class Display(Callback):
 
     def _format_speeds(self, examples_per_second: float) -> tuple[str, str]:
         """Return a speed with the long and with the short form of its unit."""
-        speed = format_throughput(examples_per_second * (self.tokens.length if self.tokens else 1))
-        return (f"{speed} tokens/s", f"{speed} tok/s") if self.tokens else (f"{speed} samples/s", f"{speed}/s")
+        rate = examples_per_second * (self.tokens.length if self.tokens else 1)
+        speed = format_throughput(rate)
+        if not self.tokens:
+            return f"{speed} samples/s", f"{speed}/s"
+        short = f"{rate / 1e6:.3g}M" if rate >= 999_500 else f"{rate / 1e3:.3g}k" if rate >= 1e4 else speed
+        return f"{speed} tokens/s", f"{short} tok/s"
 
     def print_status(self, text: str) -> None:
         """Print a status line."""

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import torch
+from cli_helpers import assert_same_result, interrupting_training, read_step_log, resume, summary
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.checkpoint import checkpoint
@@ -142,3 +143,15 @@ def test_train_shows_tokens_in_progress_lines_summary_tensorboard_and_report(tex
     assert main(["report", str(out)]) == 0
     page = (out / "report.html").read_text(encoding="utf-8")
     assert all(words in page for words in ("Gradient norm", "tokens per second", "measured matmul rate"))
+
+
+def test_resumed_run_logs_the_same_steps(text, tmp_path, monkeypatch):
+    options = ["--strategy", "diloco", "--every", "2", "--workers", "3", "--max-steps", "8", "--eval-every", "3"]
+    command = ["train", text, "--model", MODEL, *options, "--batch-size", "2", "--checkpoint-seconds", "0", "--out"]
+    assert main([*command, str(tmp_path / "whole")]) == 0
+    with interrupting_training(monkeypatch, steps=5):
+        assert main([*command, str(tmp_path / "run")]) == 130
+    assert resume(tmp_path / "run") == 0
+    assert_same_result(tmp_path / "whole", tmp_path / "run")
+    assert sum("gradient_norm" in line for line in read_step_log(tmp_path / "run")) == 8
+    assert summary(tmp_path / "run")["tokens"] == 8 * 3 * 2 * 8
