@@ -8,9 +8,9 @@ from typing import Any
 from anabranch.comm.costs import CollectiveCost, Transfer
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, Link, NetworkCosts, Straggling, customize_cluster, load_cluster
-from anabranch.simulation.cluster.accelerators import get_accelerator
 from anabranch.simulation.cluster.network import NetworkLinks
 from anabranch.simulation.cluster.rounds import get_internode_link
+from anabranch.utils.accelerators import get_accelerator
 
 _LINK_NAMES = {"between_sites": "between sites", "between": "between nodes", "inside": "within a node"}
 

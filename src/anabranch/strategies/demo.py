@@ -81,6 +81,7 @@ class DeMo:
                     optimizer.advance_step()
                     yield task.step(loss, batch)
                     continue
+                optimizer.record_norm(g)
                 if not w.is_meta:
                     m.mul_(self.local_momentum).add_(
                         g, alpha=optimizer.learning_rate * (1 if weight is None else weight)

@@ -64,6 +64,7 @@ class SignSGD:
         for batches in task.epochs(comm, stepwise=True):
             for batch in batches:
                 loss, g = task.objective.gradient(batch)
+                optimizer.record_norm(g)
                 v.lerp_(g, 1 - self.local_momentum)
                 positive = zero_votes_positive(task.steps, comm.rank, comm.size) if rotates else task.steps % 2
                 votes = v >= 0 if positive else v > 0

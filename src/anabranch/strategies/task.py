@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -23,6 +23,7 @@ from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
+from anabranch.optim.clipping import NormMode
 from anabranch.optim.user import OptimizerBuilder
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies.edits import IN_ASYNCHRONOUS_RUN, CallbackEdits
@@ -38,7 +39,7 @@ from anabranch.strategies.monitor import (
 )
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import UNTIL_END, BySteps, EpochLog, Stopping
-from anabranch.strategies.task_state import CheckpointState, Intervals, Scope, Snapshot, Tally
+from anabranch.strategies.task_state import CheckpointState, Intervals, Scope, Snapshot, Tally, norm_to_scalar
 from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
@@ -73,6 +74,7 @@ class Task:
         keep_best: Whether to keep the weights of the epoch with the lowest error, for `restore_best`.
         watch: Function that returns a warning if the loss shows no progress.
         make_optimizer: Function that builds the optimizer of the objective's weights, in place of `Rule.build`.
+        norm_mode: When that optimizer records the gradient norm for each `Step`.
 
     Attributes:
         errors: The error of each evaluation so far. There is one per epoch, unless `eval_every` is set.
@@ -99,6 +101,7 @@ class Task:
         keep_best: bool = False,
         watch: ProgressCheck | None = None,
         make_optimizer: OptimizerBuilder | None = None,
+        norm_mode: NormMode = "clipped",
     ) -> None:
         self._by_steps = stopping.with_epoch_length(shard.steps) if isinstance(stopping, BySteps) else None
         self.objective, self.shard, self.name = objective, shard, name
@@ -110,6 +113,8 @@ class Task:
         self._measure, self._finish, self._quantity = measure, finish, quantity
         self._watch = watch
         self._make_optimizer, self._ignores_optimizer = make_optimizer, make_optimizer is not None
+        self._norm_mode, self._step_norm = norm_mode, cast(Tensor | None, None)
+        self._inner_optimizer: FlatOptimizer | None = None
         self._restored = restored or TaskState()
         self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
         self.errors = self._log.errors
@@ -199,8 +204,12 @@ class Task:
         layout = (self.objective.shapes(), self.objective.length) if is_full_model else (None, None)
         if self._make_optimizer and is_full_model and weights.data_ptr() == self.objective.weights.data_ptr():
             self._ignores_optimizer = False
-            return self.keep_optimizer(self._make_optimizer(rule, weights, *layout), scope=scope)
-        return self.keep_optimizer(rule.build(weights, *layout), scope=scope)
+            optimizer = self._make_optimizer(rule, weights, *layout)
+        else:
+            optimizer = rule.build(weights, *layout)
+        if self._inner_optimizer is None and weights is self.objective.weights:
+            self._inner_optimizer, optimizer.norm_mode = optimizer, self._norm_mode
+        return self.keep_optimizer(optimizer, scope=scope)
 
     def keep_optimizer(self, optimizer: FlatOptimizer, *, scope: Scope = "per rank") -> FlatOptimizer:
         """Save the state of `optimizer` in every checkpoint, restore it in a resumed run, and return `optimizer`.
@@ -260,6 +269,7 @@ class Task:
             DivergedError: The loss is not finite.
         """
         self._step_labels = self._counted.count(batch) if self._counted else 0.0
+        self._step_norm = self._inner_optimizer.take_norm() if self._inner_optimizer else None
         return self.record_step(loss, len(batch))
 
     def record_step(self, loss: float, examples: int) -> Step:
@@ -273,7 +283,8 @@ class Task:
                 "optimizer or scheduler function. Make it step that optimizer, or remove the function."
             )
         epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
-        step = Step(self._log.steps, epoch, loss, examples)
+        norm, self._step_norm = self._step_norm, None
+        step = Step(self._log.steps, epoch, loss, examples, norm_to_scalar(norm))
         self._log.steps += 1
         self._edits.forget()
         labels, self._step_labels = self._step_labels, 0.0

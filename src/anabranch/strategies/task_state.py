@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Literal, get_args
+from typing import Any, Literal, cast, get_args
 
 import torch
 from torch import Tensor
@@ -23,6 +23,13 @@ Diverged = Callable[[str], Exception]
 It is a bound method of the task, so do not store it: the reference cycle would keep the task and its restored
 checkpoint in memory until the garbage collector runs.
 """
+
+
+def norm_to_scalar(norm: Tensor | None) -> float | None:
+    """Return a gradient norm as a float, or None if it is NaN. A norm on a device stays a tensor, to avoid a wait."""
+    if norm is None or not norm.is_cpu:
+        return cast(float | None, norm)
+    return None if math.isnan(value := norm.item()) else value
 
 
 class Tally:
@@ -57,8 +64,8 @@ class Tally:
 
         The loss may still be a tensor on a device (see `objectives.base.number`).
         """
-        loss: object = step.loss
-        if isinstance(loss, Tensor):
+        values: tuple[object, object] = step.loss, step.gradient_norm
+        if isinstance(values[0], Tensor) or isinstance(values[1], Tensor):
             self._unread.append((step, labels))
         else:
             self.read(diverged)  # keeps the order
@@ -73,9 +80,12 @@ class Tally:
         """
         steps, self._unread = self._unread, []
         if steps:
-            losses = torch.stack([torch.as_tensor(step.loss) for step, _ in steps]).tolist()
-            for (step, labels), loss in zip(steps, losses, strict=True):
-                self._accumulate(replace(step, loss=loss), diverged, labels)
+            values: list[Any] = [value for step, _ in steps for value in (step.loss, step.gradient_norm)]
+            read = iter(torch.stack([value for value in values if isinstance(value, Tensor)]).tolist())
+            values = [next(read) if isinstance(value, Tensor) else value for value in values]
+            for (step, labels), loss, norm in zip(steps, values[::2], values[1::2], strict=True):
+                known_norm = None if norm is None or math.isnan(norm) else norm
+                self._accumulate(replace(step, loss=loss, gradient_norm=known_norm), diverged, labels)
 
     def _accumulate(self, step: Step, diverged: Diverged, labels: float) -> None:
         if not math.isfinite(step.loss):

@@ -41,6 +41,7 @@ from anabranch.training.roofline import get_work_by_task, with_speeds
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import restore_finished, write_results
+from anabranch.training.tokens import TokenMeter
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
@@ -198,6 +199,7 @@ def conclude_run(
     network: nn.Module | None,
     journal: RunJournal,
     began: float,
+    tokens: TokenMeter | None = None,
 ) -> dict[str, Any]:
     """Evaluate the trained model, write the results, and return the summary.
 
@@ -208,6 +210,7 @@ def conclude_run(
         network: Network to evaluate: the model if it is supervised, the classifier made from a DBN, or None.
         journal: Journal that holds the task summaries.
         began: Value of `time.monotonic()` at the start of training.
+        tokens: Meter of a model that trains on token sequences.
     """
     parts, evaluator = run.user_objects, Evaluator(run, logs_progress=True)
     if folder and journal.model:
@@ -251,6 +254,7 @@ def conclude_run(
         task: task_cost for task, task_cost in task_work.items() if run.get_phase(task).capabilities.counted
     }
     tasks = with_speeds(journal.finished, counted_work, journal.meter.by_task, run.numerics)
+    speeds = tokens.summarize(tasks[-1], journal.meter.by_task.get(tasks[-1]["task"]), model) if tokens else {}
     seconds = time.monotonic() - began
     scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}
     finite_losses = {name: x if x is not None and math.isfinite(x) else None for name, x in test_loss.items()}
@@ -268,7 +272,7 @@ def conclude_run(
         earlier_seconds,
         run.dataset.preparation,
         metrics,
-        evaluator.estimate_likelihood(model) | scores | finite_losses,
+        evaluator.estimate_likelihood(model) | scores | finite_losses | speeds,
     )
     return summary | test_loss
 

@@ -20,6 +20,7 @@ from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
 from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 from anabranch.objectives.sharing import share_state
+from anabranch.optim.clipping import NormMode
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.catalogue import name_of
@@ -47,6 +48,7 @@ from anabranch.training.run import ResolvedRun, count_surviving_servers, get_sur
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
 from anabranch.utils.formatting import format_memory_size
@@ -102,16 +104,19 @@ class ModelWorkload:
     ) -> Summary | None:
         """Train and evaluate the model, and write the results. Return the run summary on the lead rank, else None."""
         start_time, run = time.monotonic(), self.run
+        tokens = TokenMeter.for_run(run, comm, virtual=self.backend.virtual_time)
         replica: ModelReplica = (
             SingleRankReplica(comm, run)
             if run.model_parallel_size == 1
             else ShardedReplica(comm, run, self.folder.path if self.folder else None)
         )
-        journal = self._create_journal(comm, replica, callbacks)
+        journal = self._create_journal(comm, replica, callbacks, tokens)
         try:
             if comm.rank == 0:
                 logger.info(_describe_hardware(run))
             phases = ModelPhases(self, replica, journal, prefetcher)
+            if tokens:
+                tokens.prepare_for_trackers(phases.model)
             try:
                 run_phases(phases)
                 phases.share_state()
@@ -121,7 +126,7 @@ class ModelWorkload:
             journal.close()  # flush the step log after a failure too, because it shows what led to the failure
         model = replica.get_full_model(phases.model)
         network = None if phases.network is None else replica.get_full_model(phases.network)
-        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time, tokens)
         summary = run_on_leader(run, comm, journal.take_over, conclude)
         move_to_cpu(run, model, network)
         survivors = get_surviving_ranks(run, comm, run.server_ranks)
@@ -129,7 +134,9 @@ class ModelWorkload:
         run.user_objects.finished(survivors, model, network, summary)
         return summary
 
-    def _create_journal(self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback]) -> RunJournal:
+    def _create_journal(
+        self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback], tokens: TokenMeter | None
+    ) -> RunJournal:
         options = self.run.config.run
         checkpoints = CheckpointManager(
             self.folder, replica.team.rank, replica.get_state_tensors, options.checkpoint_seconds, replica.may_change
@@ -139,23 +146,23 @@ class ModelWorkload:
             checkpoints,
             self.stop,
             callbacks,
-            self._create_builtin_callbacks,
+            partial(self._create_builtin_callbacks, tokens),
             virtual=self.backend.virtual_time,
             collect_throughput=options.verbose or options.tensorboard or bool(callbacks),
         )
 
-    def _create_builtin_callbacks(self) -> list[Callback]:
+    def _create_builtin_callbacks(self, tokens: TokenMeter | None) -> list[Callback]:
         run, options = self.run, self.run.config.run
         callbacks: list[Callback] = []
         if options.tensorboard and self.folder:
-            callbacks.append(TensorBoardWriter(self.folder.events, self.folder.steps))
+            callbacks.append(TensorBoardWriter(self.folder.events, self.folder.steps, tokens))
         if options.track:
-            callbacks.append(Tracker(options.track, run.config))
+            callbacks.append(Tracker(options.track, run.config, tokens))
         if options.max_seconds is not None:
             tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
             callbacks.append(TimeLimit(options.max_seconds / tasks))
         display = self.display.activate()
-        display.verbose, display.split = options.verbose, run.config.evaluation_split
+        display.verbose, display.split, display.tokens = options.verbose, run.config.evaluation_split, tokens
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
     def _make_rows(self, comm: Communicator) -> Rows:
@@ -279,6 +286,7 @@ class ModelPhases(ResolvedPhases):
             progress_check=self._make_guessing_check(name, phase),
             freezable=not run.model.is_built_in,
             uneven_shards=run.uneven_shards,
+            norm_mode=self._choose_norm_mode(phase),
         )
         if name == TRAINING:
             plan = replace(plan, validation=dataset.validation and pack_sample_weights(dataset.validation))
@@ -296,6 +304,17 @@ class ModelPhases(ResolvedPhases):
         self._replica.gather(network, journal)
         if kept_epoch is not None:
             journal.record_kept_epoch(kept_epoch, eval_every)
+
+    def _choose_norm_mode(self, phase: Phase[Any]) -> NormMode:
+        """Return when to record the gradient norm.
+
+        Without clipping it is extra work, which would slow down the built-in models and add messages to a simulation.
+        Servers and ADMM log no worker's steps.
+        """
+        logs_steps = not phase.servers and phase.capabilities.parts is None
+        if self._run.model.is_built_in or self._workload.backend.virtual_time or not logs_steps:
+            return "clipped"
+        return "local" if self._run.model_parallel_size == 1 else "collective"
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
         """Return a check that detects a classifier whose training loss is no better than random guessing.

@@ -15,17 +15,19 @@ from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
+from anabranch.objectives import Accumulated, Loss, Objective, Outputs, Precision, back_propagation
 from anabranch.objectives.evaluation.losses import measure_loss
 from anabranch.objectives.evaluation.measures import (
     EVAL_BATCH_SIZE,
     evaluation_batches,
     squared_output_error,
 )
+from anabranch.objectives.feedforward import FusedBackPropagation
 from anabranch.objectives.label_counts import LabelCounter
 from anabranch.objectives.model_loss import ModelLoss
-from anabranch.objectives.outputs import LOSSES, weighted_loss
-from anabranch.objectives.wrapped import Counted
+from anabranch.objectives.outputs import LOSSES, FusedUntilFrozen, weighted_loss
+from anabranch.objectives.wrapped import Counted, Wrapped
+from anabranch.optim.clipping import NormMode
 from anabranch.optim.user import UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
@@ -63,6 +65,7 @@ class Supervision:
         max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
         optimizer: The user's functions that create the optimizers and schedulers.
         counter: Rule that weights minibatches and workers by their labels, if those may be padded or masked.
+        norm_mode: When to record the gradient norm. Fused kernels record it only if clipping computes it.
     """
 
     strategy: Strategy
@@ -82,6 +85,7 @@ class Supervision:
     max_batch: int | None = None
     optimizer: UserOptimizer | None = None
     counter: LabelCounter | None = None
+    norm_mode: NormMode = "clipped"
 
     def with_weighted_loss(self) -> "Supervision":
         """Return a copy of these settings that uses the sample-weighted loss for both training and monitoring."""
@@ -138,6 +142,7 @@ def supervise(
         keep_best=plan.keep_best,
         watch=plan.progress_check,
         make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
+        norm_mode="clipped" if _is_fused(objective) else plan.norm_mode,
     )
     if plan.counter:
         task.uses_correction(_LABEL_COUNTS)
@@ -149,6 +154,11 @@ def supervise(
         return None
     task.restore_best(comm)
     return task.best_epoch
+
+
+def _is_fused(objective: Objective) -> bool:
+    is_fused = isinstance(objective, FusedBackPropagation | FusedUntilFrozen)
+    return is_fused or (isinstance(objective, Wrapped) and _is_fused(objective.inner))
 
 
 def _began_with_label_counts(restored: TaskState, comm: Communicator) -> bool:
