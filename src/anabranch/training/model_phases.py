@@ -23,6 +23,7 @@ from anabranch.models.shard_layout import ShardedNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
 from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 from anabranch.objectives.sharing import share_state
+from anabranch.optim.clipping import NormMode
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.catalogue import name_of
@@ -50,6 +51,7 @@ from anabranch.training.run import ResolvedRun, count_surviving_servers, get_sur
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
 from anabranch.utils.formatting import format_memory_size
@@ -131,11 +133,14 @@ class ModelWorkload:
         start_time: float,
     ) -> Summary | None:
         run = self.run
-        journal = self._create_journal(comm, replica, callbacks)
+        tokens = TokenMeter.for_run(run, comm, virtual=self.backend.virtual_time)
+        journal = self._create_journal(comm, replica, callbacks, tokens)
         try:
             if comm.rank == 0:
                 logger.info(_describe_hardware(run))
             phases = ModelPhases(self, replica, journal, prefetcher)
+            if tokens:
+                tokens.prepare_for_trackers(phases.model)
             try:
                 run_phases(phases)
                 phases.share_state()
@@ -146,7 +151,7 @@ class ModelWorkload:
         model = replica.get_full_model(phases.model)
         network = None if phases.network is None else replica.get_full_model(phases.network)
         evaluated = None if phases.network is None else replica.get_evaluated_model(phases.network)
-        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time, evaluated)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time, evaluated, tokens)
         with replica.helping_leader():
             summary = run_on_leader(run, comm, journal.take_over, conclude)
         move_to_cpu(run, model, network)
@@ -155,7 +160,9 @@ class ModelWorkload:
         run.user_objects.finished(survivors, model, network, summary)
         return summary
 
-    def _create_journal(self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback]) -> RunJournal:
+    def _create_journal(
+        self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback], tokens: TokenMeter | None
+    ) -> RunJournal:
         options = self.run.config.run
         checkpoints = CheckpointManager(
             self.folder,
@@ -170,23 +177,23 @@ class ModelWorkload:
             checkpoints,
             self.stop,
             callbacks,
-            self._create_builtin_callbacks,
+            partial(self._create_builtin_callbacks, tokens),
             virtual=self.backend.virtual_time,
             collect_throughput=options.verbose or options.tensorboard or bool(callbacks),
         )
 
-    def _create_builtin_callbacks(self) -> list[Callback]:
+    def _create_builtin_callbacks(self, tokens: TokenMeter | None) -> list[Callback]:
         run, options = self.run, self.run.config.run
         callbacks: list[Callback] = []
         if options.tensorboard and self.folder:
-            callbacks.append(TensorBoardWriter(self.folder.events, self.folder.steps))
+            callbacks.append(TensorBoardWriter(self.folder.events, self.folder.steps, tokens))
         if options.track:
-            callbacks.append(Tracker(options.track, run.config))
+            callbacks.append(Tracker(options.track, run.config, tokens))
         if options.max_seconds is not None:
             tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
             callbacks.append(TimeLimit(options.max_seconds / tasks))
         display = self.display.activate()
-        display.verbose, display.split = options.verbose, run.config.evaluation_split
+        display.verbose, display.split, display.tokens = options.verbose, run.config.evaluation_split, tokens
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
     def _make_rows(self, comm: Communicator) -> Rows:
@@ -310,6 +317,7 @@ class ModelPhases(ResolvedPhases):
             progress_check=self._make_guessing_check(name, phase),
             freezable=not run.model.is_built_in,
             uneven_shards=run.uneven_shards,
+            norm_mode=self._choose_norm_mode(phase),
         )
         if name == TRAINING:
             plan = replace(plan, validation=dataset.validation and pack_sample_weights(dataset.validation))
@@ -327,6 +335,17 @@ class ModelPhases(ResolvedPhases):
         self._replica.gather(network, journal)
         if kept_epoch is not None:
             journal.record_kept_epoch(kept_epoch, eval_every)
+
+    def _choose_norm_mode(self, phase: Phase[Any]) -> NormMode:
+        """Return when to record the gradient norm.
+
+        Without clipping it is extra work, which would slow down the built-in models and add messages to a simulation.
+        Servers and ADMM log no worker's steps.
+        """
+        logs_steps = not phase.servers and phase.capabilities.parts is None
+        if self._run.model.is_built_in or self._workload.backend.virtual_time or not logs_steps:
+            return "clipped"
+        return "local" if self._run.model_parallel_size == 1 else "collective"
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
         """Return a check that detects a classifier whose training loss is no better than random guessing.
