@@ -6,6 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from cli_helpers import error_message_of, interrupting_training, resume, summary
@@ -309,6 +310,27 @@ def test_a_parameter_count_trains_on_bytes_and_samples_only_bytes(tmp_path, caps
     assert f'model = "{profile_model("1M").transformer}"' in (run / "config.toml").read_text()
     assert main(["sample", str(run), "--prompt", "one", "--length", "20"]) == 0
     assert capsys.readouterr().out.startswith("one")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vocabulary", [128, 256, 300])
+def test_a_run_on_token_ids_never_decodes_them_silently(tmp_path, capsys, vocabulary):
+    np.save(path := tmp_path / "ids.npy", np.arange(4000, dtype=np.uint16) % 7 + 97)
+    run = str(train(str(path), TRANSFORMER.replace("256", str(vocabulary)), tmp_path / "run", "--lr", "0.02"))
+    capsys.readouterr()
+    command = ["sample", run, "--length", "3", "--temperature", "0", "--prompt"]
+    assert main([*command, "101, 102"]) == 0
+    output = capsys.readouterr()
+    assert (output.out, "the output is token ids" in output.err) == ("101 102 103 97 98\n", True)
+    assert "has the id 300" in error_message_of(capsys, 2, *command, "300")
+    if vocabulary == 256:
+        assert main([*command, "ef"]) == 0
+        output = capsys.readouterr()
+        assert (output.out, "assumed to be bytes" in output.err) == ("efgab\n", True)
+    else:
+        assert "Pass token ids" in error_message_of(capsys, 2, *command, "ef")
+    assert main(["export", run]) == 0
+    assert {file.name for file in Path(run, "exported").iterdir()} == {"config.json", "model.safetensors"}
 
 
 def edit_config(folder, **changes):

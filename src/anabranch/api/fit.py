@@ -166,10 +166,11 @@ def fit(
     Args:
         model: A module that maps a batch to logits [batch, classes], or to the outputs that `loss` expects. Or the name
             of a built-in model: "mlp", "cnn" and "dbn" are sized to fit the data, and "mlp:784-500-10" lists the layer
-            sizes. "module:function" names a function that returns a module. "gpt" and "hf:NAME" are language models,
-            for which `data` is the path of a text file, or token ids: a `.npy` or `.bin` file, a folder of them, or an
-            array such as a `numpy.memmap`. If a module's `forward` takes `labels` and returns a loss, as in
-            transformers, that loss is minimized. The output may be an object or a mapping with `logits`.
+            sizes. "module:function" names a function that returns a module. "gpt", "transformer:SIZES", a parameter
+            count such as "7B", and "hf:NAME" are language models, for which `data` is the path of a text file, or
+            token ids: a `.npy` or `.bin` file, a folder of them, or an array such as a `numpy.memmap`. If a module's
+            `forward` takes `labels` and returns a loss, as in transformers, that loss is minimized. The output may be
+            an object or a mapping with `logits`.
         data: Training data: a pair (features, targets) of arrays or tensors, a data frame, a torch `Dataset` or
             `DataLoader`, an `anabranch.Dataset`, the name of a built-in dataset ("digits", "mnist"), or the path of a
             table, an array file or a folder of images. Features are converted to floating point unless the module

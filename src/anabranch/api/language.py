@@ -35,6 +35,7 @@ from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
+_NO_TOKENIZER = "The run was trained on token ids and has no tokenizer"
 _IDS = re.compile(r"\[? *[0-9]{1,20}([ ,]+[0-9]{1,20})* *\]?")
 
 
@@ -51,6 +52,8 @@ def generate_texts(
     context, vocabulary = get_context(model), get_vocabulary(model)
     if _uses_token_ids(trained, prompt):
         start, prompt_tokens, decode = torch.empty(0, dtype=torch.int64), _parse_ids(prompt, vocabulary), _format_ids
+        origin = ", starting from id 0" * (prompt is None)
+        notice(f"{_NO_TOKENIZER}, so the output is token ids{origin}.")
     else:
         # A model that was trained on bytes has never seen the rest of its vocabulary.
         tokenizer, vocabulary = (load_tokenizer(model), vocabulary) if model.kind == "hf" else (ByteTokenizer(), BYTES)
@@ -69,21 +72,20 @@ def generate_texts(
 
 def _has_tokenizer(trained: TrainedRun) -> bool:
     """Return whether the text that the model's token ids stand for is known."""
-    path = Path(trained.config.data.data)
-    return trained.config.model.description.kind == "hf" or not (path.suffix in (".npy", ".bin") or path.is_dir())
+    record = trained.folder.read_data_record()
+    reading = record and record.preparation and record.preparation.text
+    return trained.config.model.description.kind == "hf" or not (reading and reading.token_files)
 
 
 def _uses_token_ids(trained: TrainedRun, prompt: str | None) -> bool:
-    """Return whether `prompt` and its continuation are token ids, and tell the user if the run has no tokenizer."""
+    """Return whether `prompt` and its continuation are token ids."""
     if _has_tokenizer(trained):
         return False
-    unknown = "The run was trained on token ids and has no tokenizer"
     if get_vocabulary(trained.config.model.description) == BYTES and not _IDS.fullmatch(prompt or ""):
-        notice(f"{unknown}. Its {BYTES} tokens are assumed to be bytes. To get ids, pass ids as --prompt.")
+        notice(f"{_NO_TOKENIZER}. Its {BYTES} tokens are assumed to be bytes. To get ids, pass ids as --prompt.")
         return False
     if prompt is not None and not _IDS.fullmatch(prompt):
-        raise UsageError(f'{unknown}. Pass token ids as the prompt, as in --prompt "12 7 3".')
-    notice(f"{unknown}, so the output is token ids{', starting from id 0' * (prompt is None)}.")
+        raise UsageError(f'{_NO_TOKENIZER}. Pass token ids as the prompt, as in --prompt "12 7 3".')
     return True
 
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -16,14 +17,14 @@ from anabranch.data.scaling import affine
 from anabranch.errors import CheckpointError, UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors
-from anabranch.training.build import build_unchecked_model
+from anabranch.training.build import build_unchecked_model, building_on_meta
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.resume import check_data_exists, load_run_config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
-from anabranch.utils.tensorfile import deserialize_tensors
+from anabranch.utils.tensorfile import deserialize_tensors, read_tensor_file
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -104,6 +105,8 @@ def load_trained_run(path: Path) -> TrainedRun:
         raise UsageError(
             f"Cannot import 'hf' for {flag('model')} {description}. Run this command in the directory of your hf.py."
         )
+    if description.is_language_model:
+        return TrainedRun(folder, config, None, _load_language_model(config, folder))
     tensors = deserialize_tensors(folder.read_model(), folder.model)
     data_note = folder.read_data_record() if config.model.units in ("potts", "mixed") else None
     encoding = data_note.preparation.encoding if data_note and data_note.preparation else ()
@@ -118,17 +121,34 @@ def load_trained_run(path: Path) -> TrainedRun:
     return TrainedRun(folder, config, dbn, _load_weights(network, NETWORK_PREFIX, tensors, folder))
 
 
+def _load_language_model(config: Config, folder: RunDirectory) -> nn.Module:
+    """Load a language model from its memory-mapped file, so that it is in memory at most once."""
+    try:
+        tensors = read_tensor_file(folder.model)
+    except OSError as error:
+        raise CheckpointError(f"Cannot read {folder.model}: {error}. Restore it from a backup.") from error
+    # A transformer has no buffers, so it needs nothing but the stored tensors.
+    with building_on_meta() if config.model.description.shape else nullcontext():
+        model = build_unchecked_model(config.model, config.training.seed, config.training.numerics)
+    return _load_weights(model, NETWORK_PREFIX, tensors, folder, assign=config.model.description.shape is not None)
+
+
 def _count_classes(tensors: dict[str, Tensor]) -> int:
     """Return the number of outputs of a DBN's fine-tuned network, or 0 if it was not fine-tuned."""
     layers = {int(name.split(".")[1]): t for name, t in tensors.items() if name.startswith(NETWORK_PREFIX)}
     return len(layers[max(layers)]) if layers else 0
 
 
-def _load_weights(module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory) -> M:
+def _load_weights(
+    module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory, *, assign: bool = False
+) -> M:
     """Load the tensors under `prefix` into `module`, and return it frozen and in evaluation mode."""
     state = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     try:
-        load_state_tensors(module, state)
+        if assign:
+            module.load_state_dict(state, assign=True)
+        else:
+            load_state_tensors(module, state)
     except RuntimeError as error:
         raise CheckpointError(
             f"The weights in {folder.model} do not match the model that {folder.config.name} describes. Restore the "

@@ -161,6 +161,6 @@ class _FsdpJournal(LockstepJournal):
 @contextmanager
 def open_fsdp_replica(comm: Communicator, run: ResolvedRun, folder: Path | None) -> Iterator[FsdpReplica]:
     """Connect the processes of each worker, shard the model among them, and yield this rank's replica. Collective."""
-    worker, team = split_into_replicas(comm, run.model_parallel_size)
+    worker, team = split_into_replicas(comm, run.model_parallel_size, by_rows=True)
     with open_worker_mesh(comm, worker, run.numerics.device) as mesh:
         yield FsdpReplica(comm, worker, team, mesh, run, folder)

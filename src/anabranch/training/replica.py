@@ -315,15 +315,16 @@ class SingleRankReplica(ModelReplica):
         """Do nothing, because this rank already holds the full model."""
 
 
-def split_into_replicas(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]:
+def split_into_replicas(comm: Communicator, ranks: int, *, by_rows: bool = False) -> tuple[Communicator, Communicator]:
     """Split `comm` into model replicas of `ranks` ranks each. Collective.
 
-    Return the communicators of this rank's replica and of its data-parallel group.
+    Return the communicators of this rank's replica and of its data-parallel group. `by_rows` says that the ranks of a
+    replica will hold consecutive rows of every parameter.
     """
     replica, team = comm.split(comm.rank // ranks), comm.split(comm.rank % ranks)
     assert replica is not None
     assert team is not None
-    return replica, LockstepCommunicator(team, replica)
+    return replica, LockstepCommunicator(team, replica, by_rows=by_rows)
 
 
 def describe_replica_ranks(ranks: Sequence[int], ranks_per_replica: int, servers: int) -> str:

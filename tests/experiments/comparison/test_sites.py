@@ -2,9 +2,11 @@
 
 import json
 
+import numpy as np
 import pytest
 
 import anabranch
+from anabranch.data.tokens import Corpus
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.network import spread_over_link, with_worker_per_site
 from anabranch.experiments.comparison.options import CompareArguments, default_config
@@ -66,3 +68,18 @@ def test_runs_of_a_transformer_cross_the_link_between_sites(tmp_path):
     assert sorted((row["workers"], row["virtual_seconds"] > 2) for row in sweeps) == [(1, False)] * 2 + [(2, True)] * 2
     with pytest.raises(UsageError, match=r"different settings \(cluster\)"):
         anabranch.compare(book, "allreduce", **options | {"sites": 1, "workers": 2})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("as_array", [False, True])
+def test_a_comparison_reads_only_a_few_windows_of_a_token_file(tmp_path, monkeypatch, as_array):
+    (np.arange(4_000_000) % 7).astype(np.uint16).tofile(path := tmp_path / "ids.bin")
+    counts, read = [], Corpus.read
+    monkeypatch.setattr(Corpus, "read", lambda self, windows: counts.append(len(windows)) or read(self, windows))
+    options = {"max_steps": 2, "batch_size": 16, "test_fraction": 1e-4, "validation_fraction": 1e-4, "seeds": 1}
+    options |= {"budget": 1, "sites": 2, "out": tmp_path / "out", "progress": False}
+    data, dtype = (np.memmap(path, np.uint16, "r"), None) if as_array else (path, "uint16")
+    result = anabranch.compare(data, [anabranch.strategies.DiLoCo(every=2)], model=MODEL, token_dtype=dtype, **options)
+    assert all(row.test_loss < np.log(256) for row in result.ranking)
+    assert 0 < sum(counts) < 250_000 / 10
+    assert sum(file.stat().st_size for file in (tmp_path / "out").rglob("*")) < 2_000_000

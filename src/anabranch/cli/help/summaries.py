@@ -37,7 +37,7 @@ Train a model and evaluate it.
 
   DATA             a table (.csv), an image directory, a text file or mnist
   --target COLUMN  column to predict (classification or regression)
-  --model NAME     mlp, cnn, dbn, gpt, hf:NAME or module:function
+  --model NAME     mlp, cnn, dbn, gpt, 7B, hf:NAME or module:function
   --epochs N       passes over the data; see also --max-steps, --max-seconds
   --lr RATE        learning rate; like --batch-size, chosen for you by default
   --workers N      number of workers
@@ -61,7 +61,7 @@ usage: anabranch simulate [DATA] [OPTIONS]
 Train with several numbers of workers on a simulated cluster.
 
   DATA                 a table (.csv), an image directory, a text file or mnist
-  --model NAME         mlp, cnn, dbn, gpt, hf:NAME or module:function
+  --model NAME         mlp, cnn, dbn, gpt, 7B, hf:NAME or module:function
   --strategy NAME      averaging (local SGD), allreduce (DDP), diloco and others
   --workers LIST       numbers of workers, such as 1,2,4,8
   --cluster NAME|FILE  ethernet-1g, ethernet-25g, h100 and others, or a file
@@ -130,11 +130,11 @@ Find the best strategy for a model, dataset and cluster.
 
   DATA                 a table (.csv), an image directory, a text file or mnist
   --target COLUMN      column to predict (classification or regression)
-  --model NAME         mlp, cnn, dbn, gpt, hf:NAME or module:function
+  --model NAME         mlp, cnn, dbn, gpt, 7B, hf:NAME or module:function
   --strategies LIST    comma-separated names or module:Class, with their options
   --workers N          number of workers
   --cluster NAME|FILE  ethernet-1g, ethernet-25g, h100 and others, or a file
-  --tasks-per-node N   workers per node; see also --nodes and --bandwidth
+  --tasks-per-node N   workers per node; see also --sites and --bandwidth
   --seeds N            runs per strategy
   --budget N           learning rates to try per strategy
   --timing-only        rank by predicted time, without training

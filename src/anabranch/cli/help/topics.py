@@ -75,6 +75,13 @@ MODELS = {
         "A transformer that learns to predict the next byte of a text file. The sizes are optional.",
         _LANGUAGE,
     ),
+    "transformer": (
+        "transformer:layers=12,hidden=768",
+        "The language model that `anabranch plan` prices, for token ids or the bytes of a text. Optional sizes: heads, "
+        "kv_heads, head_size, ffn, vocabulary, sequence_length, gated, tied_embeddings and fused_attention. A "
+        "parameter count such as 7B chooses all sizes. The default learning rate falls as the hidden size grows.",
+        _LANGUAGE,
+    ),
     "hf": (
         "hf:distilbert/distilgpt2,context=128",
         "A causal language model from Hugging Face, by hub name or folder, which is fine-tuned on a text file. The "
@@ -92,7 +99,7 @@ OVERVIEWS = {
     ],
     "compare": [
         ("Comparison", "strategies workers seeds budget equal target-error target-loss timing-only jobs out", False),
-        ("Cluster", _CLUSTER, False),
+        ("Cluster", f"{_CLUSTER} sites", False),
         ("Training", "data target model epochs max-steps batch-size learning-rate backend", True),
     ],
 }
@@ -224,7 +231,7 @@ class Topics:
 def _find_model(value: str) -> str | None:
     """Return the topic for a `value` of --model, or None if it is not a built-in model."""
     try:
-        model = ModelDescription.parse("hf:NAME" if value == "hf" else value)
+        model = ModelDescription.parse(MODELS[value][0] if value in MODELS else value)
     except UsageError:
         return "dbn" if value == "rbm" else None
     return "cnn" if model.is_convolutional else model.kind if model.kind in MODELS else None

@@ -28,11 +28,13 @@ class LockstepCommunicator(CommunicatorWrapper):
     Args:
         comm: Communicator of the data-parallel group, whose ranks hold the same shard.
         replica: Communicator of the ranks that hold the shards of this replica.
+        by_rows: Whether the ranks of the replica hold consecutive rows of every parameter, as under FSDP.
     """
 
-    def __init__(self, comm: Communicator, replica: Communicator) -> None:
+    def __init__(self, comm: Communicator, replica: Communicator, *, by_rows: bool = False) -> None:
         super().__init__(comm)
         self._replica = replica
+        self.row_shard = (replica.rank, replica.size) if by_rows else None
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         self._comm.allreduce(x, op)
@@ -104,7 +106,7 @@ class LockstepCommunicator(CommunicatorWrapper):
         raise _make_unsupported_error()
 
     def _wrap(self, comm: Communicator) -> Self:
-        return type(self)(comm, self._replica)
+        return type(self)(comm, self._replica, by_rows=self.row_shard is not None)
 
     def _broadcast_from_first(self, x: Tensor) -> Tensor:
         """Overwrite `x` with the value from the replica's first rank, and return it."""

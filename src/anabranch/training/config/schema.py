@@ -134,10 +134,11 @@ class ModelOptions:
     """Model architecture and initialization."""
 
     model: Annotated[str, tyro.conf.arg(metavar="NAME")] = "dbn"
-    """Model to train: mlp, cnn, dbn, gpt, hf:NAME or module:function. With --target, it is mlp unless you set it.
+    """Model to train: mlp, cnn, dbn, gpt, 7B, hf:NAME or module:function. With --target, it is mlp unless you set it.
     With layer sizes, input first: dbn:784-500-500-2000, mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10.
     Fixed architectures: lenet5, lenet5-softmax, cifar-quick.
     Language models for a text file: gpt, gpt:layers=4,width=128,heads=4,context=128, or hf:NAME (Hugging Face).
+    The transformer that `anabranch plan` prices: transformer:layers=12,hidden=768, or a size such as 125M or 7B.
     Your own: module:function, where the function returns a torch.nn.Module.
     Without sizes, dbn, mlp and cnn are sized to fit the data.
     A DBN then gets three layers for images and one layer of 100 units for tables.
