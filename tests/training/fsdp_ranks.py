@@ -10,9 +10,11 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import anabranch
 from anabranch.errors import AnabranchError
+from anabranch.strategies import DiLoCo
 
 TRANSFORMER = "transformer:layers=2,hidden=20,heads=2,vocabulary=256,sequence_length=12"
 
@@ -57,6 +59,11 @@ def make_in_place():
     return nn.Sequential(nn.Linear(4, 5), nn.ReLU(inplace=True), nn.Flatten(), nn.Linear(15, 2))
 
 
+def make_grouped_adamw(module):
+    groups = [[p for p in module.parameters() if p.requires_grad and p.dim() == dim] for dim in (1, 2)]
+    return torch.optim.AdamW([{"params": groups[0], "weight_decay": 0}, {"params": groups[1]}], lr=0.01)
+
+
 def list_cases(folder):
     text, awkward = str(folder / "book.txt"), {"model": Awkward, "data": make_tokens(), "optimizer": "adamw"}
     language = {"data": text, "max_steps": 7, "strategy": "diloco --every 3"}
@@ -64,11 +71,14 @@ def list_cases(folder):
     strategies += ["slowmo --every 2", "gossip", "post-local --every 2", "streaming-diloco --every 4 --compress none"]
     return {name: awkward | {"strategy": name} for name in strategies} | {
         **{name: awkward | {"strategy": name, "optimizer": "sgd"} for name in ("signsgd", "easgd-sync")},
-        "clipping and a penalty": awkward | {"clip_norm": 0.05, "optimizer": "sgd", "penalty": 0.3},
+        "clipping": awkward | {"clip_norm": 0.05, "optimizer": "sgd"},
         "padding and accumulation": awkward | {"data": make_tokens(padded=True), "accumulate": 2},
         "a batch of one": awkward | {"batch_size": 1, "epochs": 1},
         "early stopping": awkward | {"patience": 1, "epochs": 3},
         "a scheduler": awkward | {"scheduler": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.9)},
+        "an optimizer function": awkward | {"optimizer": make_grouped_adamw},
+        "an outer optimizer": awkward
+        | {"strategy": DiLoCo(every=3, outer_optimizer=partial(torch.optim.Adam, lr=0.01))},
         "recomputation": awkward | {"recompute": True},
         "a layer in place": {"model": make_in_place, "data": make_vectors(), "recompute": True},
         "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 100},
@@ -126,6 +136,8 @@ def list_errors(folder):
         "powersgd": vectors | {"strategy": "allreduce --compress powersgd"},
         "demo": vectors | {"strategy": "demo"},
         "downpour": vectors | {"strategy": "downpour"},
+        "adafactor": vectors | {"optimizer": lambda module: torch.optim.Adafactor(module.parameters())},
+        "already sharded": vectors | {"model": lambda: fully_shard(make_in_place())},
         "divergence": vectors | {"learning_rate": 1e300},
         "encoder": {"model": f"hf:{folder / 'bert'}", "data": str(folder / "book.txt"), "max_steps": 2},
     }
@@ -145,7 +157,7 @@ def main(folder, parts, selected):
             except AnabranchError as error:
                 results[name] = str(error)
             except Exception:
-                results[name] = traceback.format_exc()
+                results[name] = traceback.format_exc(limit=-6)
     (folder / f"{parts}-{os.environ['RANK']}.json").write_text(json.dumps(results))
 
 

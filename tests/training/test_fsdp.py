@@ -14,13 +14,14 @@ pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("fsdp_ranks.py")
 CASES = list(list_cases(Path()))
-ON_THREE = ["allreduce", "padding and accumulation", "a batch of one", "clipping and a penalty", "transformer", "llama"]
+ON_THREE = ["allreduce", "padding and accumulation", "a batch of one", "clipping", "transformer", "llama"]
 ERRORS = {
     "blocks in another order": "ran different blocks of the model",
     "scalar": "has a parameter without dimensions",
     "powersgd": "powersgd",
     "demo": "demo",
     "downpour": "requires workers that take their steps together",
+    "adafactor": "Adafactor may need whole parameters",
     "divergence": "To fix this",
     "encoder": "is not a causal language model",
 }
@@ -60,7 +61,7 @@ def two_by_two(folder):
 
 @pytest.fixture(scope="module")
 def one_by_three(folder):
-    return launch(folder, 3, 3, ON_THREE)
+    return launch(folder, 3, 3, [*ON_THREE, "already sharded"])
 
 
 def check_equal(name, difference):
@@ -83,3 +84,7 @@ def test_every_rank_gets_a_clear_error(two_by_two, name):
     for results in two_by_two:
         assert ERRORS[name] in results[name]
         assert "Traceback" not in results[name]
+
+
+def test_a_module_that_is_already_sharded_is_rejected(one_by_three):
+    assert all("is already sharded" in results["already sharded"] for results in one_by_three)

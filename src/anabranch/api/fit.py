@@ -99,7 +99,7 @@ def fit(
     device: Device = "cpu",
     threads: int | None = None,
     model_parallel: int | None = None,
-    parallelism: Literal["tensor", "pipeline", "hybrid"] | None = None,
+    parallelism: Literal["tensor", "pipeline", "hybrid", "fsdp"] | None = None,
     microbatches: int = 1,
     recompute: bool = False,
     patience: int | None = None,
@@ -285,9 +285,10 @@ def fit(
             whose layers can be sharded (see `anabranch.models.parallel.layers.Divisible`). Default: 1.
         parallelism: Kind of model parallelism. "tensor", the default, shards every layer. "pipeline" assigns
             consecutive layers to each rank. "hybrid" is data-parallel in convolutional layers and tensor-parallel in
-            fully connected ones (Krizhevsky 2014).
+            fully connected ones (Krizhevsky 2014). "fsdp" gives each rank a part of every parameter and of the batch,
+            with torch's `fully_shard`. It works for any module, which must be passed unsharded.
         microbatches: Number of microbatches into which pipeline parallelism splits each minibatch.
-        recompute: Whether a pipeline recomputes activations in the backward pass instead of storing them.
+        recompute: Whether to recompute activations in the backward pass instead of storing them, to save memory.
         patience: Number of epochs, or evaluations with `eval_every`, without a new lowest validation loss after which
             training stops. Default: no early stopping.
         keep: Which weights the model ends with: "last", or "best" for those with the lowest validation loss.

@@ -45,6 +45,7 @@ from anabranch.training.checkpoint import load_virtual_times
 from anabranch.training.config.schema import Config
 from anabranch.training.data import check_table_encoding
 from anabranch.training.device import resolve_device, using_device
+from anabranch.training.model_checks import check_not_sharded
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
@@ -79,6 +80,8 @@ def execute_fit(
     backend = config.parallel.world
     check_ranks_launched(backend, config.layout.ranks)
     device, module = config.training.device, None if isinstance(inputs.model, str) else inputs.model
+    if module is not None:
+        check_not_sharded(module)
     if cluster is not None and module is not None and device != "cpu" and gpus.count():
         raise UsageError(
             "A simulated cluster (cluster=...) cannot be used with your own module on a GPU (device=...), because the "

@@ -28,7 +28,7 @@ def find_blocks(module: nn.Module) -> list[nn.Module]:
 def recomputing(module: nn.Module) -> Iterator[bool]:
     """Make `module` recompute activations in the backward pass, and yield whether it has any part that can.
 
-    Each block keeps only its input. A sequence of n single layers is divided into about √n segments (Chen et al. 2016).
+    Each block keeps only its input. A sequence of n single layers is divided into about √n segments.
     Results do not change.
     """
     blocks = [block for block in find_blocks(module) if _has_children(block) and _is_patchable(block)]

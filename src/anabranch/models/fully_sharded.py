@@ -41,6 +41,7 @@ class FullyShardedNetwork(ShardedNetwork):
         device: This process's device.
 
     Attributes:
+        module_type: The class of `module` before it was sharded.
         sharded: The parameters of `module` that are trained, in the order of this module's.
         call_order: A checksum of the order in which blocks have run since `begin_step`.
         used: Indices in `sharded` of the parameters to which this process's examples have given a gradient since then.
@@ -56,7 +57,7 @@ class FullyShardedNetwork(ShardedNetwork):
     ) -> None:
         super().__init__()
         _check_shardable(module)
-        self.comm, self._watched = comm, set[Tensor]()
+        self.comm, self.module_type, self._watched = comm, type(module), set[Tensor]()
         self.begin_step()
         self.layout = ShardLayout(
             {name: p.shape for name, p in module.named_parameters() if p.requires_grad}, comm.size

@@ -42,6 +42,11 @@ _STANDARD_PACKAGES = ("torch.nn.modules.", "anabranch.models.")
 _MIN_CAPTURED = 2**21  # Weights. For a smaller model, the hooks take longer than they save.
 
 
+def is_standard_layer(kind: type[nn.Module]) -> bool:
+    """Return whether modules of this class come from torch or from this library, and so use all their parameters."""
+    return kind.__module__.startswith(_STANDARD_PACKAGES)
+
+
 class BackPropagation(Objective):
     """Objective that computes the mean `loss` of `module` on a batch and differentiates it with autograd.
 
@@ -99,7 +104,7 @@ class BackPropagation(Objective):
         self._loss_state = ModuleState(cast(nn.Module, loss)) if separate else None
         self._unused: list[int] = []
         # Stacks of standard layers use all their parameters, so ranks need not exchange the unused ones in each step.
-        self._uses_all = all(type(part).__module__.startswith(_STANDARD_PACKAGES) for part in module.modules())
+        self._uses_all = all(is_standard_layer(type(part)) for part in module.modules())
         self._noise = ModuleNoise(self._weights.device, seed)
         self._factors: LinearFactors | None = None
         # Small gradients are captured too. They would stay between the large ones, and fragment the heap.

@@ -13,7 +13,7 @@ from anabranch.comm.tensors import broadcast_tensors
 from anabranch.errors import UsageError, flag
 from anabranch.models.fully_sharded import FullyShardedNetwork
 from anabranch.models.shard_layout import ShardedNetwork
-from anabranch.objectives.backprop import BackPropagation, Loss
+from anabranch.objectives.backprop import BackPropagation, Loss, is_standard_layer
 from anabranch.objectives.base import GradientReadyCallback, Objective, Precision
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.label_counts import LabelCounter
@@ -45,6 +45,7 @@ class FullyShardedBackPropagation(BackPropagation):
         super().__init__(network, loss=loss, precision=precision, seed=derive_seed(seed, network.comm.rank))
         self._network, self._comm, self._counter = network, network.comm, counter
         self._captured = range(0)  # FSDP delivers the gradients, not autograd.
+        self._uses_all = self._uses_all and is_standard_layer(network.module_type)
         self._share, self._has_warned = 1.0, False
 
     def start_epoch(self, seed: int) -> None:

@@ -32,7 +32,7 @@ from anabranch.training.config.defaults import TABLE_MLP_SIZES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
 from anabranch.training.language import build_language_model, resolve_language_model
-from anabranch.training.model_checks import MetaModuleError, check_user_module, reshape_for_module
+from anabranch.training.model_checks import MetaModuleError, check_not_sharded, check_user_module, reshape_for_module
 from anabranch.training.units import get_unit_groups
 from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.status import logger
@@ -187,6 +187,7 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
     """
     model = build_unchecked_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
     if not options.description.is_built_in:
+        check_not_sharded(model)
         model = _move_to_device(model, numerics.device)
         share_frozen(model)  # Each rank in this process builds its own model.
         dataset = reshape_for_module(model, dataset, numerics)

@@ -24,7 +24,6 @@ from anabranch.utils.notices import notice
 
 _CONTEXT = 128
 _GPT_SIZES = SpecifiedSizes(layers=4, width=128, heads=4, context=_CONTEXT)
-_TRAINING_COPIES = 4  # Weights, gradients and the two moments of AdamW.
 
 
 def resolve_language_model(model: ModelDescription) -> ModelDescription:
@@ -69,7 +68,7 @@ def build_language_model(model: ModelDescription, *, on_meta: bool = False) -> n
     if model.kind == "hf":
         return build_meta_model(model.name) if on_meta else load_causal_model(model.name)
     if model.shape and not on_meta:
-        check_model_fits(model, copies=1)
+        check_model_fits(model)
     sizes = model.transformer.specified
     with torch.device("meta") if on_meta else nullcontext():
         if model.shape:
@@ -77,7 +76,7 @@ def build_language_model(model: ModelDescription, *, on_meta: bool = False) -> n
         return GPT(sizes["width"], sizes["layers"], sizes["heads"], sizes["context"])
 
 
-def check_model_fits(model: ModelDescription, parts: int = 1, *, copies: int = _TRAINING_COPIES) -> None:
+def check_model_fits(model: ModelDescription, parts: int = 1, copies: int = 1) -> None:
     """Raise if a language model cannot fit in this machine's memory, even without its activations.
 
     Args:

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from anabranch.data import Dataset, Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError, flag
-from anabranch.models.flat import flat_parameters
+from anabranch.models.flat import flat_parameters, is_dtensor
 from anabranch.models.meta import MetaWeights, batch_for_meta
 from anabranch.models.modes import fixed_noise
 from anabranch.models.state import is_dense, preserving, state_tensors
@@ -354,3 +354,13 @@ def _find_leaves(value: Tensor) -> list[Tensor]:
                 leaves.append(node.variable)
             stack += [following for following, _ in node.next_functions if following is not None]
     return leaves
+
+
+def check_not_sharded(module: nn.Module) -> None:
+    """Raise if the user has already distributed the parameters of `module` over several processes."""
+    for name, parameter in module.named_parameters():
+        if is_dtensor(parameter):
+            raise UsageError(
+                f"Parameter {name} is already sharded. Pass the unsharded module with {flag('split')} N and "
+                f"{flag('cut', 'fsdp')}, or keep your own sharding and loop, and use anabranch.spread."
+            )

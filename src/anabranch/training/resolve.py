@@ -47,6 +47,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.data import apply_class_weights
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
 from anabranch.training.label_counting import find_label_counter
+from anabranch.training.language import check_model_fits
 from anabranch.training.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
@@ -55,6 +56,7 @@ from anabranch.training.units import resolve_units
 from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_optimizer
 from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.formatting import COLUMNS, wrap_lines
+from anabranch.utils.launch_info import count_local_ranks
 from anabranch.utils.status import logger, logging_after
 
 SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
@@ -73,6 +75,9 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         cores: Number of cores available to this process.
         user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
+    if config.model.description.shape and not is_building_on_meta() and resolve_device(config).training.device == "cpu":
+        copies = 4 if config.training.optimizer in ("adam", "adamw") else 2  # weights, gradients, and any moments
+        check_model_fits(config.model.description, config.layout.span, copies * max(1, count_local_ranks()))
     if config.model.description.is_language_model and config.parallel.cut == "fsdp" and config.layout.span > 1:
         return call_without_weights(partial(_resolve, config, dataset, cores, user_objects))
     return _resolve(config, dataset, cores, user_objects)

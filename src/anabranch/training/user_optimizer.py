@@ -8,7 +8,7 @@ from torch import nn
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, trained_parameters
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.optim.user import UserOptimizer
+from anabranch.optim.user import TorchOptimizers, UserOptimizer
 from anabranch.strategies.declaration import Capabilities, declaration_of, rule_of
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import ReplacedOptimizer
@@ -36,9 +36,14 @@ def prepare_user_optimizer(config: Config, model: nn.Module, user_objects: UserO
     _check_supported(config, model, user_objects)
     if user_objects.optimizer is None or not config.capabilities().ruled:
         return config
-    rate = _build_trial(UserOptimizer(user_objects.optimizer), model, DEFAULT_RULE).learning_rate
+    trial = _build_trial(UserOptimizer(user_objects.optimizer), model, DEFAULT_RULE)
+    if config.layout.span > 1 and isinstance(trial, TorchOptimizers) and (name := trial.find_not_elementwise()):
+        raise UsageError(
+            f"{name} may need whole parameters, but with {flag('cut', 'fsdp')} each process has only some rows. Use an "
+            "optimizer that updates each weight separately, such as AdamW, or use spread in a loop of your own."
+        )
     return config.with_options(
-        learning_rate=rate or float(config.training.learning_rate),
+        learning_rate=trial.learning_rate or float(config.training.learning_rate),
         momentum=0.0,
         early_momentum=0.0,
         optimizer=ReplacedOptimizer(config.training.optimizer),
@@ -69,7 +74,7 @@ def _check_supported(config: Config, model: nn.Module, user_objects: UserObjects
             f"{flag('strategy')} {shown} does not do. Use a strategy such as allreduce, averaging or diloco, "
             f"or {remedy}."
         )
-    if config.layout.span > 1:
+    if config.layout.span > 1 and config.parallel.cut != "fsdp":
         raise UsageError(
             f"{function} needs the full model on each rank, so it cannot be combined with {flag('split')} "
             f"{config.layout.span}. Remove {flag('split')}, or {remedy}."

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import count
 
 import torch
 import torch.distributed as dist
@@ -13,6 +14,8 @@ from anabranch.comm.nccl import LIBRARIES, find_obstacle, open_store
 from anabranch.comm.tensors import all_gather_object
 from anabranch.comm.torch.group import INTERFACES
 from anabranch.errors import CommunicationError, UsageError, flag
+
+_MESH_NUMBERS = count()
 
 
 @contextmanager
@@ -26,7 +29,8 @@ def open_worker_mesh(world: Communicator, worker: Communicator, device: torch.de
     backend = "gloo" if device.type == "cpu" else LIBRARIES[device.type].name
     group = _add_groups(world, worker, backend) if dist.is_initialized() else _start_default_group(worker, backend)
     try:
-        yield DeviceMesh.from_group(group, device.type)
+        # Torch's caches would take a later mesh of the same ranks and name for this one, whose group is then gone.
+        yield DeviceMesh.from_group(group, device.type, mesh_dim_names=(f"anabranch-{next(_MESH_NUMBERS)}",))
     except RuntimeError as error:
         if isinstance(error, dist.DistError) or "gloo/transport" in str(error):
             raise CommunicationError(
