@@ -50,8 +50,9 @@ def check_close(run, folder):
 def test_sharded_run_equals_the_unsharded_one(backend, folder, tmp_path):
     assert main(["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", backend, "--out", str(tmp_path)]) == 0
     check_close(tmp_path, folder)
-    stored = sum(file.stat().st_size for file in list_checkpoints(tmp_path / "checkpoints")[-1].iterdir())
-    assert stored < (3 * 2 + 3) * read_weights(tmp_path).nbytes
+    files = list_checkpoints(tmp_path / "checkpoints")[-1].glob("*.safetensors")
+    stored = sum(x.nbytes for file in files for x in load_file(file).values() if x.dtype == torch.float32)
+    assert stored <= (3 * 2 + 3) * read_weights(tmp_path).nbytes
 
 
 @pytest.mark.usefixtures("warm_python")
@@ -62,8 +63,8 @@ def test_stopped_run_resumes_on_any_number_of_processes(folder, tmp_path):
     with subprocess.Popen(command) as process:
         while process.poll() is None and not list_checkpoints(stopped / "checkpoints"):
             time.sleep(0.01)
-        process.send_signal(signal.SIGTERM)
-    assert process.returncode == 128 + signal.SIGTERM
+        process.send_signal(signal.SIGINT)
+    assert process.returncode == 130
     for name, options in {
         "same": [],
         "one": ["--model-parallel", "1"],

@@ -47,6 +47,7 @@ class Awkward(nn.Module):
 def make_tokens(*, padded=False):
     tokens = torch.randint(11, (90, 6), generator=torch.Generator().manual_seed(0))
     lengths = torch.arange(90) % 7  # Some examples have no label at all.
+    tokens[lengths == 0, 0] = 5  # A process skips them, so they must not be the only users of the rare layer.
     return tokens, ((tokens + 1) % 11).masked_fill(padded & (torch.arange(6) >= lengths[:, None]), -100)
 
 
@@ -67,6 +68,7 @@ def make_grouped_adamw(module):
 def list_cases(folder):
     text, awkward = str(folder / "book.txt"), {"model": Awkward, "data": make_tokens(), "optimizer": "adamw"}
     language = {"data": text, "max_steps": 7, "strategy": "diloco --every 3"}
+    outer_adam = DiLoCo(every=3, outer_optimizer=partial(torch.optim.Adam, lr=0.01))
     strategies = ["allreduce", "allreduce --overlap", "averaging --every 2", "diloco --every 3", "bmuf --every 2"]
     strategies += ["slowmo --every 2", "gossip", "post-local --every 2", "streaming-diloco --every 4 --compress none"]
     return {name: awkward | {"strategy": name} for name in strategies} | {
@@ -77,8 +79,7 @@ def list_cases(folder):
         "early stopping": awkward | {"patience": 1, "epochs": 3},
         "a scheduler": awkward | {"scheduler": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.9)},
         "an optimizer function": awkward | {"optimizer": make_grouped_adamw},
-        "an outer optimizer": awkward
-        | {"strategy": DiLoCo(every=3, outer_optimizer=partial(torch.optim.Adam, lr=0.01))},
+        "an outer optimizer": awkward | {"strategy": outer_adam, "optimizer": None},
         "recomputation": awkward | {"recompute": True},
         "a layer in place": {"model": make_in_place, "data": make_vectors(), "recompute": True},
         "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 100},

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -133,9 +134,16 @@ class FsdpReplica(ModelReplica):
 class _FsdpJournal(LockstepJournal):
     """The journal of a process of `replica`. Each process saves its own shard."""
 
-    def __init__(self, replica: FsdpReplica, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._model_replica = replica
+    def __init__(
+        self, replica: FsdpReplica, worker: Communicator, comm: Communicator, *args: Any, **options: Any
+    ) -> None:
+        super().__init__(worker, comm, *args, **options)
+        comm.allreduce(has_hooks := torch.tensor([int(bool(self._user_hooks))], device="cpu"), "max")
+        self._model_replica, self._is_watched = replica, bool(has_hooks) and replica.user_module is not None
+
+    def is_evaluating(self) -> bool:
+        """Return whether anything looks at the model after an epoch, and so needs the weights of all workers."""
+        return self._is_watched or super().is_evaluating()
 
     def on_epoch(self, report: EpochReport) -> bool:
         self._update_user_module()
@@ -153,9 +161,8 @@ class _FsdpJournal(LockstepJournal):
 
     def _update_user_module(self) -> None:
         """Give the user's module the current weights, if a callback might look at them."""
-        replica = self._model_replica
-        if replica.user_module is not None and self._max_over_replica(bool(self._user_hooks)):
-            replica.gather(replica.network, self)
+        if self._is_watched:
+            self._model_replica.gather(self._model_replica.network, self)
 
 
 @contextmanager
