@@ -150,7 +150,7 @@ class CheckpointManager:
             StorageError: A rank could not write this checkpoint or the previous one.
         """
         assert self.folder is not None
-        start = time.monotonic()
+        start, in_background = time.monotonic(), self._in_flight[0].seconds if self._in_flight else 0.0
         self.finish()
         writers = _Writers(comm, self._sharding.comm if self._sharding else None)
         # A label cannot know of user code that writes to its weights, so a copy is dropped only if it is equal.
@@ -173,7 +173,7 @@ class CheckpointManager:
         else:
             write.start(files)
         self._saved_at = time.monotonic()
-        duration = self._saved_at - start
+        duration = self._saved_at - start + in_background  # Writing in the background still takes a core and the disk.
         if state.position and self._interval and duration > max(1.0, self._interval / 4):
             self._interval = 10 * duration
             if writers.rank == 0:

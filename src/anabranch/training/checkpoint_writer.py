@@ -7,6 +7,7 @@ all ranks publishes the checkpoint. A rank that fails removes the unpublished di
 import json
 import shutil
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -55,12 +56,14 @@ class Write:
 
     Attributes:
         content: The content of `state.json` without the checksums. Rank 0 sets it before it writes.
+        seconds: Duration of the write, once it has ended in the background.
     """
 
     def __init__(self, final: Path, rank: int, ranks: int) -> None:
         self.final, self._rank, self._ranks = final, rank, ranks
         self._partial = final.with_name(f".{final.name}.partial")
         self.content: dict[str, Any] = {}
+        self.seconds = 0.0
         self._outcome = Outcome(files={}, published=False, problem="", is_cause=False)
         self._thread: _WriterThread | None = None
 
@@ -99,6 +102,7 @@ class Write:
             self._run_and_publish(files)
 
     def _run_and_publish(self, files: Files) -> None:
+        start = time.monotonic()
         try:
             self.run(files)
             if not self._outcome["problem"]:
@@ -108,6 +112,7 @@ class Write:
             self._fail(StorageError(f"Cannot write {self.final}: {type(error).__name__}: {error}"))
         finally:
             files.clear()
+            self.seconds = time.monotonic() - start
 
     def _publish_if_last(self) -> None:
         receipts = [self._partial / f"rank-{rank}.json" for rank in range(self._ranks)]
