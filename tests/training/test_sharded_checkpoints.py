@@ -10,6 +10,7 @@ from torch import nn
 import anabranch
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import CheckpointError
+from anabranch.models.frozen import compute_digest
 from anabranch.models.shard_layout import ShardLayout
 from anabranch.models.state import state_tensors
 from anabranch.optim.user import TorchOptimizers
@@ -62,7 +63,7 @@ def make_state(worker, part, parts):
     return TaskState(tensors=tensors, scopes=dict.fromkeys(replicated, "replicated"))
 
 
-def on_parts(folder, workers, parts, action, shapes=SHAPES, model=None):
+def on_parts(folder, workers, parts, action, shapes=SHAPES, model=None, frozen=None):
     """Call `action(manager, team, part)` on each part of each worker. With `parts=None`, they are not sharded."""
 
     def program(comm):
@@ -71,7 +72,7 @@ def on_parts(folder, workers, parts, action, shapes=SHAPES, model=None):
         tensors = model
         if tensors is None:
             tensors = {"scale": torch.ones(2)} | ({} if parts else dict(zip(SHAPES, split(values(0)), strict=True)))
-        sharding = Sharding(ShardLayout(shapes, parts), worker) if parts else None
+        sharding = Sharding(ShardLayout(shapes, parts), worker, frozen or {}) if parts else None
         manager = CheckpointManager(RunDirectory(folder), team.rank, lambda: tensors, 0, sharding=sharding)
         return action(manager, team, worker.rank)
 
@@ -218,9 +219,12 @@ def test_real_run_resumes_exactly_after_its_checkpoint_was_sharded_twice(strateg
     module = build()
     shapes = {name: p.shape for name, p in module.named_parameters() if p.requires_grad}
     buffers = {name: x for name, x in state_tensors(module).items() if name in dict(module.named_buffers())}
-    with pytest.warns(UserWarning, match=r"frozen parameters such as 0\.bias from the model"):
-        on_parts(tmp_path, 2, 3, save_again, shapes, buffers)
-    on_parts(tmp_path, 2, 2, save_again, shapes, buffers)
+    frozen = {name: compute_digest(p) for name, p in module.named_parameters() if not p.requires_grad}
+    for parts in (3, 2):
+        with pytest.raises(CheckpointError, match=r"different frozen parameters \(0\.bias differs"):
+            on_parts(tmp_path, 2, parts, save_again, shapes, buffers, frozen | {"0.bias": "another"})
+        on_parts(tmp_path, 2, parts, save_again, shapes, buffers, frozen)
     assert load_newest(tmp_path / "checkpoints", 0).was_sharded
-    resumed = anabranch.fit(build(), data, out=tmp_path, resume=True, **options).model
+    nn.init.zeros_(module[0].bias)  # An unsharded run restores it from the file that the first one wrote.
+    resumed = anabranch.fit(module, data, out=tmp_path, resume=True, **options).model
     assert_equal(resumed.state_dict(), expected.state_dict())

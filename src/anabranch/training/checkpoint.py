@@ -112,7 +112,7 @@ class CheckpointManager:
         if self.restored and folder:
             self.restored = complete_model(self.restored, get_model(), folder, may_change, sharding, is_leader)
             self._omitted = self.restored.omitted
-        if folder and is_leader and (not self.restored or self.restored.was_sharded):
+        if folder and is_leader and not self.restored:
             self._omitted = {name: compute_digest(x) for name, x in get_model().items() if isinstance(x, nn.Parameter)}
         self._number = self.restored.number if self.restored else 0
         self._saved_at, self._has_reported_size = time.monotonic(), False
@@ -227,8 +227,8 @@ class CheckpointManager:
     def _describe(self, progress: Progress, workers: int, replicated: dict[str, list[str]]) -> dict[str, Any]:
         """Return the content of `state.json`, without the checksums."""
         content = {"format": FORMAT, "ranks": workers, "progress": asdict(progress), "replicated": replicated}
-        if self._omitted:
-            content["omitted"] = self._omitted
+        if omitted := dict(self._sharding.frozen) if self._sharding else self._omitted:
+            content["omitted"] = omitted
         if self._sharding:
             content["sharding"] = self._sharding.offsets.to_json()
         return content

@@ -17,7 +17,6 @@ from anabranch.training.checkpoint_format import MODEL_FILE, Progress, get_rank_
 from anabranch.training.checkpoint_shards import RowOffsets, Sharding, reshard
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.copy_on_write import get_address
-from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import read_tensor_file
 
@@ -150,16 +149,14 @@ def complete_model(
     """Return `checkpoint` with an entry for each tensor of the newly built `model`, and raise if they do not match."""
     saved, omitted = checkpoint.model, checkpoint.omitted
     if sharding:
+        for name, digest in sharding.frozen.items():
+            if digest != (compute_digest(saved[name]) if name in saved else omitted.get(name, digest)):
+                raise CheckpointError(
+                    f"The run in {folder.path} was started with different frozen parameters ({name} differs), which "
+                    "sharded workers cannot restore. Load the same base model, and seed its random layers."
+                )
         others = {name: x for name, x in saved.items() if name not in sharding.layout.shapes}
-        kept = {name: x for name, x in others.items() if name in model or may_change(name)}
-        trained = [x for name, x in saved.items() if name not in others]
-        frozen = [*omitted, *(name for name, x in others.items() if name not in kept and not _is_among(x, trained))]
-        if frozen and is_leader:
-            notice(
-                f"Sharded workers take frozen parameters such as {min(frozen)} from the model, not from the run. Make "
-                "sure that they have the same values."
-            )
-        saved, omitted = kept, {}
+        saved, omitted = {name: x for name, x in others.items() if name in model or may_change(name)}, {}
     elif checkpoint.was_sharded:
         tied = {get_address(model[name]): x for name, x in saved.items() if name in model and get_address(model[name])}
         missing = {name: x for name, x in model.items() if name not in saved}
@@ -172,11 +169,6 @@ def complete_model(
     if recovered and is_leader:
         logger.info(f"Restoring the run's frozen parameters, because the model's differ ({min(recovered)}).")
     return replace(checkpoint, model=saved | recovered, omitted=omitted)
-
-
-def _is_among(tensor: Tensor, parameters: list[Tensor]) -> bool:
-    """Return whether `tensor` looks like one of `parameters` under a second name. Only their starts are read."""
-    return any(p.shape == tensor.shape and p.view(-1)[:256].equal(tensor.view(-1)[:256]) for p in parameters)
 
 
 def _check_same_model(

@@ -6,7 +6,7 @@ that the task, the optimizers and the strategies give their tensors tell which, 
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, count, takewhile
 from typing import Any
@@ -93,10 +93,12 @@ class Sharding:
     Attributes:
         layout: The rows of each parameter that the parts hold.
         comm: Communicator of the parts of this worker.
+        frozen: Hashes of the full frozen parameters, by name. Checkpoints hold these in place of the values.
     """
 
     layout: ShardLayout
     comm: Communicator
+    frozen: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def offsets(self) -> RowOffsets:

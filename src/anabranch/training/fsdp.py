@@ -17,6 +17,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.torch.mesh import open_worker_mesh
 from anabranch.errors import PeerLost
 from anabranch.models import DBN
+from anabranch.models.frozen import compute_digest
 from anabranch.models.fully_sharded import FullyShardedNetwork
 from anabranch.models.meta import copy_without_weights, replace_parameters
 from anabranch.models.pretrained import build_meta_model, check_causal, map_pretrained_weights
@@ -63,8 +64,9 @@ class FsdpReplica(ModelReplica):
         with drawing_initial_weights(run.seed):
             module, weights = self._open_model()
             self._full = copy_without_weights(module) if self.user_module is None else self.user_module
-            self.network = FullyShardedNetwork(module, weights, worker, mesh, run.numerics.device)
-        self.sharding = Sharding(self.network.layout, worker)
+            frozen = {name: "" for name, p in module.named_parameters() if not p.requires_grad}
+            self.network = FullyShardedNetwork(module, _hashing(weights, frozen), worker, mesh, run.numerics.device)
+        self.sharding = Sharding(self.network.layout, worker, frozen)
         if run.model.kind == "hf":
             check_causal(run.model.name, self.network, self._full.config)
         if self._is_leader and any(isinstance(part, _BatchNorm) and part.training for part in module.modules()):
@@ -129,6 +131,14 @@ class FsdpReplica(ModelReplica):
             replace_parameters(self._full, lambda _, p: nn.Parameter(next(views).view(p.shape), p.requires_grad))
         if self.team.rank == 0:
             self.network.gather_into(self._full if self._is_leader else None)
+
+
+def _hashing(weights: Iterable[tuple[str, Tensor]], digests: dict[str, str]) -> Iterator[tuple[str, Tensor]]:
+    """Yield `weights`, and meanwhile fill in the hashes of those that `digests` names."""
+    for name, values in weights:
+        if name in digests:
+            digests[name] = compute_digest(values)
+        yield name, values
 
 
 class _FsdpJournal(LockstepJournal):
