@@ -72,7 +72,7 @@ class FullyShardedNetwork(ShardedNetwork):
         self.sharded = [parameters[name] for name in self.layout.shapes]
         replace_parameters(
             twin,
-            lambda name, p: nn.Parameter(parameters[name].detach().to_local().clone()) if p.requires_grad else None,
+            lambda name, p: nn.Parameter(parameters[name].to_local().detach().clone()) if p.requires_grad else None,
         )
         self._pairs = list(zip([self, *list(twin.modules())[1:]], module.modules(), strict=True))
         self._modules, self._parameters = twin._modules, twin._parameters

@@ -66,7 +66,11 @@ def copy_without_weights(module: nn.Module) -> nn.Module:
 @contextmanager
 def with_meta_parameters() -> Iterator[None]:
     """Put the parameters of the modules that are built in this block on the meta device, but not their buffers."""
-    with register_module_parameter_registration_hook(lambda _module, _name, p: p if p.is_meta else _to_meta(p)):
+
+    def move(_module: nn.Module, _name: str, parameter: nn.Parameter) -> Any:
+        return parameter if parameter.is_meta else _to_meta(parameter)
+
+    with register_module_parameter_registration_hook(move):
         yield
 
 

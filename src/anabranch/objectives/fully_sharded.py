@@ -53,7 +53,9 @@ class FullyShardedBackPropagation(BackPropagation):
 
     def compute_squared_norm(self, x: Tensor) -> Tensor:
         """Return the sum of squares of a vector that is sharded like the weights, given the shard `x`. Collective."""
-        squares = torch.stack([piece.square().sum(dtype=torch.float64) for piece in x.split(2**20)]).sum().view(1)
+        squares = (
+            torch.stack([piece.square().sum(dtype=torch.float64) for piece in torch.split(x, 2**20)]).sum().view(1)
+        )
         self._comm.allreduce(squares)
         return squares[0]
 

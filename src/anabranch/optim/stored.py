@@ -162,9 +162,10 @@ def locate_state_tensors(state: Mapping[str, Tensor]) -> dict[tuple[int, str], s
                 for number, item in enumerate(items):
                     yield from walk(item, f"{path}.{number}")
 
-    places, groups = {}, iter(_from_tensor(state[SETTINGS_KEY])["groups"])
+    places: dict[tuple[int, str], str] = {}
+    groups = iter(_from_tensor(state[SETTINGS_KEY])["groups"])
     for optimizer in _from_tensor(state[_STRUCTURE_KEY]):
-        saved, indices = dict(optimizer["dict"]), {}
+        saved, indices = dict(optimizer["dict"]), dict[int, int]()
         for group in saved["param_groups"]:
             indices |= dict(zip(dict(group["dict"])["params"], next(groups)["params"], strict=True))
         for number, entries in saved["state"]["dict"]:

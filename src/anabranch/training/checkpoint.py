@@ -71,7 +71,7 @@ class _Writers:
         """Call `decide` on rank 0 with the `record` of each rank, and return its result on all ranks. Collective."""
         records: Any = self.team.gather(record)
         if self.parts and records is not None and (by_part := self.parts.gather(records)):
-            records = [each for worker in zip(*by_part, strict=True) for each in worker]  # type: ignore[arg-type]
+            records = [each for worker in zip(*by_part, strict=True) for each in worker]
         text = json.dumps(decide(records)) if self.rank == 0 else ""
         if self.parts and self.team.rank == 0:
             text = broadcast_text(self.parts, text)

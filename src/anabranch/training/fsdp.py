@@ -60,9 +60,8 @@ class FsdpReplica(ModelReplica):
         folder: Path | None,
     ) -> None:
         self.team, self._worker, self._run, self._folder, self._is_leader = team, worker, run, folder, comm.rank == 0
-        self.user_module: nn.Module | None = None
         with drawing_initial_weights(run.seed):
-            module, weights = self._open_model()
+            module, weights, self.user_module = self._open_model()
             self._full = copy_without_weights(module) if self.user_module is None else self.user_module
             frozen = {name: "" for name, p in module.named_parameters() if not p.requires_grad}
             self.network = FullyShardedNetwork(module, _hashing(weights, frozen), worker, mesh, run.numerics.device)
@@ -75,23 +74,23 @@ class FsdpReplica(ModelReplica):
                 "differs from that of an unsharded run."
             )
 
-    def _open_model(self) -> tuple[nn.Module, Iterable[tuple[str, Tensor]]]:
-        """Return the model with its parameters on the meta device, and their initial values by name."""
+    def _open_model(self) -> tuple[nn.Module, Iterable[tuple[str, Tensor]], nn.Module | None]:
+        """Return the model with its parameters on the meta device, their initial values, and the caller's module."""
         run = self._run
         if run.model.kind == "hf":
             module = build_meta_model(run.model.name, real_buffers=True).to(run.numerics.weight_dtype)
             if (weights := map_pretrained_weights(run.model.name, module)) is not None:
-                return module, weights.items()
+                return module, weights.items(), None
         elif run.model.kind == "transformer":
             with building_on_meta():
                 module = build_unchecked_model(run.config.model, run.seed, run.numerics)
-            return module, module.iter_initial_weights()  # type: ignore[operator]
+            return module, module.iter_initial_weights(), None  # type: ignore[operator]
         whole = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
         if run.user_objects.build is not build_model:
-            self.user_module = whole
-        elif self._is_leader and (size := sum(p.nbytes for p in whole.parameters())) >= _LARGE_MODEL_BYTES:
+            return copy_without_weights(whole), whole.named_parameters(), whole
+        if self._is_leader and (size := sum(p.nbytes for p in whole.parameters())) >= _LARGE_MODEL_BYTES:
             logger.info(f"Each process builds the whole model ({format_memory_size(size)}), and then keeps its shard.")
-        return copy_without_weights(whole), whole.named_parameters()
+        return copy_without_weights(whole), whole.named_parameters(), None
 
     def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         return _FsdpJournal(self, self._worker, *args, **options)
@@ -127,7 +126,8 @@ class FsdpReplica(ModelReplica):
         is_returned = self._run.user_objects.finished is not NO_OBJECTS.finished
         if next(self._full.parameters()).is_meta and (self._is_leader or is_returned):
             sizes = [p.numel() for p in self._full.parameters()]
-            views = iter(allocate_file_backed(sum(sizes), self._run.numerics.weight_dtype, self._folder).split(sizes))
+            flat = allocate_file_backed(sum(sizes), self._run.numerics.weight_dtype, self._folder)
+            views = iter(flat.split_with_sizes(sizes))
             replace_parameters(self._full, lambda _, p: nn.Parameter(next(views).view(p.shape), p.requires_grad))
         if self.team.rank == 0:
             self.network.gather_into(self._full if self._is_leader else None)

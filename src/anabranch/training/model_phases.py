@@ -424,7 +424,7 @@ def _describe_hardware(run: ResolvedRun) -> str:
         options.processes,
     )
     if options.cut == "fsdp" and options.split != 1:
-        ranks += ", FSDP" if run.model_parallel_size > 1 else ", FSDP is simulated without sharding"
+        ranks += ", FSDP" if run.model_parallel_size > 1 else ", FSDP without sharding"
     return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
 
 

@@ -30,9 +30,11 @@ from anabranch.utils.option_names import (
     to_standard_value,
 )
 
-Parallelism = Literal[Cut, "fsdp"]
 CutArgument = Annotated[
-    Parallelism,
+    Cut, tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid}", help_behavior_hint="(default: tensor)")
+]
+_ParallelismArgument = Annotated[
+    Literal[Cut, "fsdp"],
     tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid,fsdp}", help_behavior_hint="(default: tensor)"),
 ]
 
@@ -214,7 +216,7 @@ class _Processes:
     """Number of ranks that each worker's model is sharded across, if it is too large or slow for one process.
     auto: find the fastest plan on --cluster for --workers processes with --batch-size examples each.
     This sets --workers, --parallelism and --microbatches, and keeps the global batch size. Alias: --split."""
-    cut: CutArgument = option("units", needs=["no parts", "split"], timing=True)
+    cut: _ParallelismArgument = option("units", needs=["no parts", "split"], timing=True)
     """How --model-parallel shards the model.
     tensor: within every layer; convolutional and locally connected layers by image region.
     pipeline: into stages of consecutive layers (see --microbatches).
