@@ -149,7 +149,7 @@ def test_checkpoint_stores_only_what_changes_and_resumes_exactly(update, interru
     checkpoint = interrupt(Adapted(update), tmp_path)
     changed = {None: set(), "data": {"teacher.weight"}, "max_norm": {"codes.weight"}}[update]
     assert load_file(checkpoint / "model.safetensors").keys() == {"head.weight", "head.bias"} | changed
-    assert json.loads((checkpoint / "state.json").read_text())["format"] == 3
+    assert json.loads((checkpoint / "state.json").read_text())["omitted"].keys() >= {"base.weight"}
     resumed = fit(Adapted(update), out=tmp_path, resume=True).model
     assert_same(resumed, fit(Adapted(update)).model)
     final = {name.removeprefix("network."): x for name, x in load_file(tmp_path / "model.safetensors").items()}
@@ -184,12 +184,16 @@ def test_resuming_restores_frozen_layers_that_were_initialized_differently(inter
 def test_older_formats_restore_the_frozen_parameters_that_they_store(number, interrupt, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("anabranch.models.state.find_frozen", lambda _: {})  # Older releases store everything.
+        patch.setattr("anabranch.training.checkpoint.compute_digest", id)  # Nor do they find equal tensors.
         if number == 2:
             patch.setattr("anabranch.training.journal.MIN_INTERRUPT_SECONDS", 0)
             patch.setattr("anabranch.training.journal.POLL_SECONDS", 1e-9)
         checkpoint = interrupt(Adapted(), tmp_path, strategy="allreduce")
     content = json.loads((checkpoint / "state.json").read_text())
-    assert (content["format"], sorted(content)) == (number, ["files", "format", "progress", "ranks"])
+    assert ("position" in content["progress"]["running"]) == (number == 2)
+    assert not content.pop("replicated")
+    assert sorted(content) == ["files", "format", "progress", "ranks"]
+    (checkpoint / "state.json").write_text(json.dumps(content | {"format": number}))
     resumed = fit(Adapted(seed=1), out=tmp_path, resume=True, strategy="allreduce").model
     assert_same(resumed, fit(Adapted(), strategy="allreduce").model)
     assert "base.weight" in load_file(max((tmp_path / "checkpoints").iterdir()) / "model.safetensors")

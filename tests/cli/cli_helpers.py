@@ -97,6 +97,8 @@ def interrupting_training(monkeypatch: pytest.MonkeyPatch, *, steps: int = 0, sa
 
         def interrupting(self: RunJournal, *arguments: Any) -> None:
             original(self, *arguments)
+            if name == "save":
+                self._checkpoints.finish()
             if self._is_leader:
                 remaining[name] -= 1
                 if remaining[name] == 0:

@@ -74,7 +74,7 @@ def test_resume_after_mid_epoch_sigterm_matches_uninterrupted_run(options, steps
     with stopped_after(steps):
         assert train(data, tmp_path / "run", *RUN, *options.split()) == 143
     assert f"after step {steps % 4} of epoch" in capfd.readouterr().err
-    assert json.loads((checkpoints(tmp_path / "run")[-1] / "state.json").read_text())["format"] == 2
+    assert json.loads((checkpoints(tmp_path / "run")[-1] / "state.json").read_text())["progress"]["running"]["position"]
     assert resume(tmp_path / "run") == 0
     assert_same_result(tmp_path / "whole", tmp_path / "run")
 

@@ -17,7 +17,7 @@ from anabranch.data import DataRecord
 from anabranch.data.formats.plain_text import ByteTokenizer, iter_text_chunks, read_text
 from anabranch.data.preparation import TextReading
 from anabranch.errors import DataError, UsageError
-from anabranch.training import language
+from anabranch.training import text_data
 from anabranch.training.config.schema import Config
 from anabranch.training.data import load_data
 from anabranch.utils.notices import Notice
@@ -205,7 +205,7 @@ def test_run_of_release_0_2_resumes_and_evaluates_as_it_was_trained(write, reque
     data = write("a.jsonl", as_lines(RECORDS)) if kind == "json" else write("a.txt", "a b c d e\n" * 40)
     model = GPT if kind == "json" else request.getfixturevalue("llama")
     with monkeypatch.context() as release:
-        release.setattr(language, "get_text_reading", lambda *_: TextReading())
+        release.setattr(text_data, "get_text_reading", lambda *_: TextReading())
         assert train(data, model, tmp_path / "whole") == 0
         with interrupting_training(monkeypatch, saves=1):
             assert train(data, model, tmp_path / "parts", "--checkpoint-seconds", "0") == 130

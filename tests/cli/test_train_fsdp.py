@@ -51,7 +51,9 @@ def test_sharded_run_equals_the_unsharded_one(backend, folder, tmp_path):
     assert main(["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", backend, "--out", str(tmp_path)]) == 0
     check_close(tmp_path, folder)
     files = list_checkpoints(tmp_path / "checkpoints")[-1].glob("*.safetensors")
-    stored = sum(x.nbytes for file in files for x in load_file(file).values() if x.dtype == torch.float32)
+    stored = sum(
+        x.nbytes for file in files for x in load_file(file).values() if x.numel() > 8 and x.is_floating_point()
+    )
     assert stored <= (3 * 2 + 3) * read_weights(tmp_path).nbytes
 
 

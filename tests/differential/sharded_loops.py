@@ -154,7 +154,7 @@ def ignoring_notices(function):
     @functools.wraps(function)
     def quiet(*args):
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*(strategy restarts|already exists|TypedStorage|torch.jit)")
+            warnings.filterwarnings("ignore", ".*(strategy restarts|already exists|TypedStorage|torch.jit|not a leaf)")
             return function(*args)
 
     return quiet
@@ -243,6 +243,8 @@ def load_state_of(source):
     """Load a state that was made in another way, or on another rank."""
     model, optimizer, group, _ = build(Run())
     with anabranch.spread(model, optimizer, "diloco", process_group=group) as replica:
+        model(torch.full((2, 6), group.rank())).backward()
+        optimizer.step()  # The sites now differ.
         states = [None] * 4
         own = {name: x.to_local() if isinstance(x, DTensor) else x for name, x in replica.state_dict().items()}
         dist.all_gather_object(states, own)

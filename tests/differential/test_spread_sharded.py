@@ -9,7 +9,7 @@ from rank_pair import RankPair
 from sharded_loops import Run
 from warm_python import python
 
-from anabranch.strategies import catalogue
+from anabranch.strategies import DiLoCo, StreamingDiLoCo, catalogue
 
 pytestmark = pytest.mark.processes
 
@@ -23,9 +23,9 @@ STRATEGIES = {
     "post-local": Run("post-local --every 4 --local-after 1", options={"steps_per_epoch": 3}),
     "bmuf": Run("bmuf --every 4"),
     "diloco": Run(),
-    "outer adam": Run(options=ADAM),
+    "outer adam": Run(DiLoCo(every=4, **ADAM)),
     "streaming-diloco": Run(STREAMING),
-    "streaming outer adam": Run(STREAMING, options=ADAM),
+    "streaming outer adam": Run(StreamingDiLoCo(every=4, fragments=2, compress="none", **ADAM)),
     "slowmo": Run("slowmo --every 4"),
     "gossip": Run("gossip --every 3"),
     "signsgd": Run("signsgd"),
@@ -107,7 +107,11 @@ def test_codec_stays_near_the_unsharded_run_and_resumes_exactly(four, run, tmp_p
 
 @pytest.mark.parametrize(
     ("run", "layout"),
-    [(Run(STREAMING, sites=1), "hsdp"), (Run(options=ADAM, sites=1), "fsdp+tensor"), (Run(STREAMING), "tensor")],
+    [
+        (Run(STREAMING, sites=1), "hsdp"),
+        (Run(DiLoCo(every=4, **ADAM), sites=1), "fsdp+tensor"),
+        (Run(STREAMING), "tensor"),
+    ],
 )
 def test_distributed_checkpoint_loads_into_other_shards(four, run, layout, tmp_path):
     for uninterrupted, resumed in four(loops.resume_with_other_layout, run, layout, tmp_path):
@@ -132,7 +136,7 @@ def test_steps_between_synchronizations_neither_communicate_nor_copy_weights(fou
     [
         ((loops.train, Run("demo")), "but demo needs the full model"),
         ((loops.train, Run("diloco --compress powersgd:1")), "but powersgd:1 needs the full model"),
-        ((loops.train, Run(options={"outer_optimizer": torch.optim.Adafactor})), "outer_optimizer Adafactor needs"),
+        ((loops.train, Run(DiLoCo(outer_optimizer=torch.optim.Adafactor))), "outer_optimizer Adafactor needs"),
         ((loops.train, Run("diloco --compress int8", "tensor")), "would make its copies differ"),
         ((loops.train, Run(loops.Normalized, "tensor")), "would count it more than once"),
         ((loops.misplace,), "hold different parts of weight"),

@@ -47,6 +47,7 @@ RULES = (
         (("--model", "mlp:784-64-64-10"), ("--batch-size", "1000")),
         "narrower layers and fewer steps exercise the same partitioning",
         only="--model-parallel",
+        unless=("book.txt", "--resume"),
     ),
     Rule("simulate", ONE_EPOCH, "one epoch covers every step from loading to the table"),
     Rule("simulate", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),
@@ -58,7 +59,12 @@ RULES = (
     Rule(
         "compare", (("--backend", "simulated"),), "docs/compare.md covers MPI", only="mpi", unless=("--target-error",)
     ),
-    Rule("compare", (("--model", "mlp"), ("--jobs", "1")), "the fastest network suffices to compare strategies"),
+    Rule(
+        "compare",
+        (("--model", "mlp"), ("--jobs", "1")),
+        "the fastest network suffices to compare strategies",
+        unless=("book.txt",),
+    ),
     Rule("sample", (("--steps", "5"),), "longer chains only repeat the same step", unless=("--prompt",)),
     Rule("doctor", (("--no-self-test", ""),), "the self-test takes up to half a minute; tests/doctor covers it"),
     Rule("calibrate", (("--quick", ""), ("--overwrite", "")), "coarse measurements also produce a complete file"),

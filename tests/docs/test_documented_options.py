@@ -42,7 +42,7 @@ OTHER_OPTIONS = {
     "--shm-size",  # Docker
 }
 FLAG = re.compile(r"(?<![\w-])--[a-z][\w-]*")
-SCRIPT = re.compile(r"(?:benchmarks|examples)/\w+\.py")
+SCRIPT = re.compile(r"(?:benchmarks|compat|examples)/\w+\.py")
 STRATEGIES = {*CATALOGUE, *STRATEGY_ALIASES}
 QUOTED_STRATEGY = re.compile(rf"""["']((?:{"|".join(STRATEGIES)}) --[^"']*)["']""")
 CUSTOM = f"{__name__}:Custom"

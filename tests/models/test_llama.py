@@ -81,9 +81,9 @@ def test_precisions_agree_and_later_tokens_have_no_effect(sizes):
 def test_memory_check_divides_the_training_state_among_the_shards(monkeypatch):
     monkeypatch.setattr(language, "get_machine_memory", lambda: 16e9)
     model = ModelDescription.parse("7B")
-    check_model_fits(model, 8)
+    check_model_fits(model, 8, copies=4)
     with pytest.raises(UsageError, match="28 GB of memory when split into 4 shards"):
-        check_model_fits(model, 4)
+        check_model_fits(model, 4, copies=4)
     with pytest.raises(UsageError, match="--model-parallel N --parallelism fsdp"):
         build_language_model(model)
 

@@ -117,7 +117,8 @@ def open_session(
         session.close()
         raise
     except (Exception, KeyboardInterrupt, SystemExit) as error:
-        is_secondary = isinstance(error, RankFailed | PeerLost)
+        # The error with which another session has ended is news to the ranks of this one.
+        is_secondary = isinstance(error, RankFailed | PeerLost) and not getattr(error, "has_reason", False)
         reason = session.fail("" if is_secondary else _serialize_error(error, session.comm.rank))
         if reason is None:
             traceback.print_exception(error)
@@ -125,7 +126,9 @@ def open_session(
         if not (is_secondary and reason):
             raise
         kind, message = json.loads(reason)
-        raise _SHARED_ERRORS.get(kind, RankFailed)(message) from None
+        shared = _SHARED_ERRORS.get(kind, RankFailed)(message)
+        vars(shared)["has_reason"] = True
+        raise shared from None
 
 
 def _serialize_error(error: BaseException, rank: int) -> str:

@@ -53,9 +53,8 @@ class FullyShardedBackPropagation(BackPropagation):
 
     def compute_squared_norm(self, x: Tensor) -> Tensor:
         """Return the sum of squares of a vector that is sharded like the weights, given the shard `x`. Collective."""
-        squares = (
-            torch.stack([piece.square().sum(dtype=torch.float64) for piece in torch.split(x, 2**20)]).sum().view(1)
-        )
+        pieces = torch.split(x, 2**20)
+        squares = torch.stack([piece.square().sum(dtype=torch.float64) for piece in pieces]).sum().view(1)
         self._comm.allreduce(squares)
         return squares[0]
 

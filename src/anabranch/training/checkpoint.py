@@ -6,6 +6,7 @@ and `checkpoint_shards`.
 """
 
 import json
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
@@ -199,10 +200,10 @@ class CheckpointManager:
             wait_for_writes(self.folder.checkpoints)
 
     def close(self) -> None:
-        """Let a write in flight end after training has failed, and warn if it fails too. This does not communicate."""
+        """Let a write in flight end after training has failed, and warn of a new problem. This does not communicate."""
         if self._in_flight:
             (write, _), self._in_flight = self._in_flight, None
-            if (outcome := write.wait())["is_cause"]:
+            if (outcome := write.wait())["is_cause"] and not isinstance(sys.exception(), StorageError):
                 notice(f"The last checkpoint was not saved. {outcome['problem']}")
 
     def _plan(self, records: list[dict[str, Any]], parts: int) -> dict[str, Any]:

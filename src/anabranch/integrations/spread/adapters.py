@@ -106,6 +106,9 @@ class UserLoop(Objective):
         self._update(replaced=False)
         return 0.0
 
+    def record_norm(self, gradient: Tensor) -> None:
+        """Do nothing, because the user's loop keeps its own log."""
+
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
         """Step the user's optimizer with the flat `gradient` that the strategy computed.
 
