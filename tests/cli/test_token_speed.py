@@ -155,3 +155,14 @@ def test_resumed_run_logs_the_same_steps(text, tmp_path, monkeypatch):
     assert_same_result(tmp_path / "whole", tmp_path / "run")
     assert sum("gradient_norm" in line for line in read_step_log(tmp_path / "run")) == 8
     assert summary(tmp_path / "run")["tokens"] == 8 * 3 * 2 * 8
+
+
+def test_run_that_resumes_in_its_last_epoch_reports_the_mfu(text, tmp_path, monkeypatch):
+    monkeypatch.setattr("anabranch.training.journal.MIN_INTERRUPT_SECONDS", 0)
+    monkeypatch.setattr("anabranch.training.journal.POLL_SECONDS", 1e-9)
+    options = ["--model", MODEL, "--max-steps", "8", "--batch-size", "2", "--checkpoint-seconds", "0"]
+    with interrupting_training(monkeypatch, saves=1):
+        assert main(["train", text, *options, "--out", str(tmp_path / "run")]) == 130
+    assert resume(tmp_path / "run") == 0
+    assert summary(tmp_path / "run")["tasks"][0]["epochs"] == 1
+    assert 0 < summary(tmp_path / "run")["mfu"] < 1

@@ -257,7 +257,7 @@ def conclude_run(
         task: task_cost for task, task_cost in task_work.items() if run.get_phase(task).capabilities.counted
     }
     tasks = with_speeds(journal.finished, counted_work, journal.meter.by_task, run.numerics)
-    speeds = tokens.summarize(tasks[-1], journal.meter.by_task.get(tasks[-1]["task"]), model) if tokens else {}
+    speeds = tokens.summarize(tasks[-1], journal.meter, model) if tokens else {}
     seconds = time.monotonic() - began
     scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}
     finite_losses = {name: x if x is not None and math.isfinite(x) else None for name, x in test_loss.items()}

@@ -195,6 +195,7 @@ class RunJournal(NullJournal):
 
     def on_step(self, step: Step) -> None:
         self._examples += step.examples
+        self.meter.count_step(step.examples)
         for callback in self._callbacks:
             callback.on_step(self._running["task"], step)
 

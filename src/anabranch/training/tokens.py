@@ -27,7 +27,7 @@ from anabranch.training.language import build_language_model, get_context
 from anabranch.training.model_checks import preserving_module_and_rng, trial_rows
 from anabranch.training.roofline import measure_peak_gflops
 from anabranch.training.run import ResolvedRun
-from anabranch.training.work_meter import MeasuredWork
+from anabranch.training.work_meter import MeasuredWork, WorkMeter
 from anabranch.types import Batch
 from anabranch.utils import gpus
 from anabranch.utils.accelerators import get_accelerator
@@ -183,12 +183,14 @@ class TokenMeter:
         # Above 1, the model computes in a faster precision than the run's, or skips operations that were counted.
         return mfu if isinstance(mfu, float) and 0 < mfu <= 1 else None
 
-    def summarize(self, task: dict[str, Any], span: MeasuredWork | None, network: nn.Module) -> dict[str, Any]:
+    def summarize(self, task: dict[str, Any], meter: WorkMeter, network: nn.Module) -> dict[str, Any]:
         """Return the entries of the run's summary for the finished `task`.
 
-        The MFU covers only `span`, because the work before a resume may have run on other devices.
+        The MFU covers only what `meter` has measured, because the work before a resume may have run on other devices.
         """
-        mfu = None
+        mfu, span = None, meter.by_task.get(task["task"])
+        if span is None and meter.own_rest and self.workers:  # Pretraining often has only one epoch.
+            span = MeasuredWork(self.workers * meter.own_rest.examples, meter.own_rest.seconds)
         if span and span.seconds:
             if self._run.model.is_language_model or span.seconds >= MIN_COUNTED_SECONDS:
                 self._prepare_mfu(network)

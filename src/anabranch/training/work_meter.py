@@ -1,5 +1,6 @@
 """A record of the work that each task has done since the run was started or last resumed."""
 
+import time
 from dataclasses import dataclass
 
 from anabranch.kernels.products.counter import MultiplyAddCounter
@@ -28,6 +29,7 @@ class WorkMeter:
 
     Attributes:
         by_task: The measured work by task name.
+        own_rest: This rank's own work in the rest of the epoch in which the last task resumed, or None.
     """
 
     def __init__(self) -> None:
@@ -38,10 +40,17 @@ class WorkMeter:
         """Start to measure a task. A resumed task is measured from the end of its current epoch."""
         self._start: tuple[int, float] | None = None if resumed else (0, 0.0)
         self._counter = MultiplyAddCounter()
+        self.own_rest: MeasuredWork | None = None
+        self._own_examples, self._began = 0, time.monotonic()
+
+    def count_step(self, examples: int) -> None:
+        """Count the `examples` of a step of this rank."""
+        self._own_examples += examples
 
     def record(self, task: str, examples: int, seconds: float) -> None:
         """Record the total `examples` and `seconds` of `task` at the end of an epoch."""
         if self._start is None:
+            self.own_rest = MeasuredWork(self._own_examples, time.monotonic() - self._began)
             self._start, self._counter = (examples, seconds), MultiplyAddCounter()
             return
         done, dense = self._counter.read()
