@@ -9,18 +9,20 @@ on rank 0. With fewer than four cores there is only one site, which does not cha
 
 Memory: two sites of N processes train for two rounds and one step, and then finish. The peak is the resident size of
 the rank that needs most, beyond what it held after training a tiny model in the same way. Shared pages are divided
-among their ranks, and freed tensors are returned to the system at once. A shard is 1/N of the weights. Requires Linux.
+among their ranks, and freed tensors are returned to the system at once. A shard is 1/N of the weights. `fit` trains
+the built-in transformer of the same size with `parallelism="fsdp"`. Requires Linux.
 """
 
 import argparse
 import ctypes
+import gc
 import json
 import multiprocessing
 import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from statistics import median
@@ -34,7 +36,10 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from anabranch import spread
+from anabranch import Rule, fit, spread
+from anabranch.comm import Communicator
+from anabranch.strategies import DiLoCo, Task
+from anabranch.types import Step
 from harness import report
 from harness.memory import MemoryMeter
 
@@ -52,6 +57,8 @@ MEMORY_COLUMNS: report.Columns = {
     "fsdp": ("peak of FSDP2 alone, MB", ".0f"),
     "diloco": ("peak with spread, MB", ".0f"),
     "extra_shards": ("extra, shards", ".2f"),
+    "fit": ("peak of fit, MB", ".0f"),
+    "fit_extra_shards": ("extra of fit, shards", ".2f"),
 }
 
 
@@ -92,8 +99,9 @@ def compare_peaks(options: argparse.Namespace, processes: int) -> dict[str, Any]
     fsdp = max(launch(lambda mesh: measure_peak(mesh, options, diloco=False), 1, processes)) / 1e6
     diloco = max(launch(lambda mesh: measure_peak(mesh, options, diloco=True), 2, processes)) / 1e6
     shard = sum(p.nbytes for p in build_meta(options.width, options.layers).parameters()) / processes / 1e6
-    extra = (diloco - fsdp) / shard
-    return {"processes": processes, "shard": shard, "fsdp": fsdp, "diloco": diloco, "extra_shards": extra}
+    trained = max(launch(lambda _: measure_peak_of_fit(options, processes), 2, processes)) / 1e6
+    row = {"processes": processes, "shard": shard, "fsdp": fsdp, "diloco": diloco, "fit": trained}
+    return row | {"extra_shards": (diloco - fsdp) / shard, "fit_extra_shards": (trained - fsdp) / shard}
 
 
 def time_steps(mesh: DeviceMesh, options: argparse.Namespace) -> list[list[float]]:
@@ -123,6 +131,35 @@ def measure_peak(mesh: DeviceMesh, options: argparse.Namespace, *, diloco: bool)
                 take_step(model, optimizer, torch.randn(8, 1, width))
             meter.sample()
     return meter.measure_peaks()["peak"]
+
+
+def measure_peak_of_fit(options: argparse.Namespace, processes: int) -> int:
+    """Return the peak bytes of this rank until the last step of `fit`, which then gathers the model."""
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**14)
+    peaks, tokens = [], torch.randint(16, (2**15,), generator=torch.Generator().manual_seed(0)).numpy()
+
+    class Measuring(DiLoCo):
+        def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
+            for step in super().run(task, comm):
+                meter.sample()
+                peaks.append(meter.measure_peaks()["peak"])
+                yield step
+
+    for width, layers in ((16, 1), (options.width, options.layers)):
+        gc.collect()
+        Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")
+        meter, model = MemoryMeter(), f"transformer:layers={layers},hidden={width},vocabulary=16,sequence_length=8"
+        layout = {"backend": "torch", "model_parallel": processes, "parallelism": "fsdp", "batch_size": processes}
+        fit(
+            model,
+            tokens,
+            strategy=Measuring(Rule("adamw", 1e-4), every=2),
+            max_steps=5,
+            progress=False,
+            test_fraction=0.002,
+            **layout,
+        )
+    return peaks[-1]
 
 
 def build_meta(width: int, layers: int) -> nn.Sequential:

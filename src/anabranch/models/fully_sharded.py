@@ -185,7 +185,9 @@ class FullyShardedNetwork(ShardedNetwork):
                 if p in indices
             ]
             unit.register_forward_hook(partial(self._record_call, number, places))
-            fully_shard(unit, mesh=mesh)
+            sharded = fully_shard(unit, mesh=mesh)
+            if mesh.device_type == "cpu":  # Gathering the next block early would take memory, but overlap nothing.
+                sharded.set_modules_to_backward_prefetch([sharded])
         if include_unused := getattr(module, "set_reduce_scatter_unused_params", None):  # new in torch 2.13
             include_unused(True)  # A process whose examples skip a layer must still send a gradient for it.
         in_blocks = {id(p) for unit in units for p in unit.parameters()}
