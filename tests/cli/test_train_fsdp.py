@@ -10,6 +10,7 @@ import time
 import numpy as np
 import pytest
 import torch
+from cli_helpers import read_step_log
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
@@ -42,6 +43,10 @@ def check_close(run, folder):
     assert (read_weights(run) - expected).norm() < 1e-4 * expected.norm()
     loss, expected_loss = (json.loads((x / "summary.json").read_text())["test_loss"] for x in (run, folder / "whole"))
     assert loss == pytest.approx(expected_loss, rel=1e-4)
+    norms = ([line.get("gradient_norm", 0) for line in read_step_log(x)] for x in (run, folder / "whole"))
+    norms, expected_norms = ([norm for norm in each if norm] for each in norms)
+    assert len(norms) == 40
+    assert norms == pytest.approx(expected_norms, rel=1e-3)
     assert loss < np.log(256) - 1
 
 

@@ -76,8 +76,11 @@ class FullyShardedNetwork(ShardedNetwork):
         )
         self._pairs = list(zip([self, *list(twin.modules())[1:]], module.modules(), strict=True))
         self._modules, self._parameters = twin._modules, twin._parameters
-        for ours, theirs in self._pairs:
-            ours._buffers, ours._non_persistent_buffers_set = theirs._buffers, theirs._non_persistent_buffers_set
+        for local_part, sharded_part in self._pairs:
+            local_part._buffers, local_part._non_persistent_buffers_set = (
+                sharded_part._buffers,
+                sharded_part._non_persistent_buffers_set,
+            )
         self.training = module.training
         self.forward = wraps(module.forward)(partial(self._forward))  # The signature tells where the labels go.
 
@@ -100,8 +103,8 @@ class FullyShardedNetwork(ShardedNetwork):
 
     def train(self, mode: bool = True) -> Self:
         self.sharded_module.train(mode)  # It may keep some layers in evaluation mode.
-        for ours, theirs in self._pairs:
-            ours.training = theirs.training
+        for local_part, sharded_part in self._pairs:
+            local_part.training = sharded_part.training
         return self
 
     @contextmanager
@@ -151,8 +154,8 @@ class FullyShardedNetwork(ShardedNetwork):
 
     def _forward(self, *args: Any, **kwargs: Any) -> Any:
         self._push()
-        for ours, theirs in self._pairs:
-            theirs.training = ours.training
+        for local_part, sharded_part in self._pairs:
+            sharded_part.training = local_part.training
         try:
             return self.sharded_module(*args, **kwargs)
         finally:

@@ -128,16 +128,16 @@ def map_pretrained_weights(name: str, model: nn.Module) -> dict[str, Tensor] | N
     with _loading(name, "the weights") as transformers:
         files = _find_safetensors(name, model.config, transformers)
         stored = {key: x for file in files for key, x in read_tensor_file(Path(file)).items()}
-    found: dict[int, Tensor] = {}
+    values_by_id: dict[int, Tensor] = {}
     for key, tensor in model.state_dict(keep_vars=True).items():  # Only one name of a tied weight is stored.
         values = stored.get(key, stored.get(key.removeprefix(f"{model.base_model_prefix}.")))
         if values is not None and values.shape == tensor.shape:
-            found.setdefault(id(tensor), values)
-    if any(id(parameter) not in found for parameter in model.parameters()):
+            values_by_id.setdefault(id(tensor), values)
+    if any(id(parameter) not in values_by_id for parameter in model.parameters()):
         return None
     for buffer in model.buffers():
-        buffer.copy_(found.get(id(buffer), buffer))
-    return {key: found[id(parameter)] for key, parameter in model.named_parameters()}
+        buffer.copy_(values_by_id.get(id(buffer), buffer))
+    return {key: values_by_id[id(parameter)] for key, parameter in model.named_parameters()}
 
 
 def build_meta_model(name: str, *, real_buffers: bool = False) -> nn.Module:

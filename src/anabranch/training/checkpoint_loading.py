@@ -57,8 +57,8 @@ def load_newest(folder: Path, rank: int, sharding: Sharding | None = None) -> Ch
         _check_same_parameters(sharding, stored, model, parts, folder.parent)
         tensors = reshard(parts, source, sharding.offsets, sharding.comm.rank, rank == sharding.comm.rank == 0)
     elif stored:
-        whole = RowOffsets.divide(stored.shapes, 1)
-        tensors = reshard(parts, stored, whole, 0, rank == 0)
+        unsharded = RowOffsets.divide(stored.shapes, 1)
+        tensors = reshard(parts, stored, unsharded, 0, rank == 0)
         model |= _assemble_parameters(files.read_worker(0), stored, newest)
     else:
         (tensors,) = parts
@@ -86,9 +86,9 @@ class _Files:
 
     def verify(self, worker: int, sharding: Sharding | None, *, with_first: bool) -> None:
         """Verify the files that `worker` needs, and `with_first` those of worker 0. Its parts divide the work."""
-        own = self._list_files(worker)
-        first = self._list_files(0) if worker and (with_first or any(map(self._get_replicated, own))) else []
-        names = [MODEL_FILE, *own, *first]
+        files = self._list_files(worker)
+        first = self._list_files(0) if worker and (with_first or any(map(self._get_replicated, files))) else []
+        names = [MODEL_FILE, *files, *first]
         problem = ""
         try:
             for name in names[sharding.comm.rank :: sharding.comm.size] if sharding else names:

@@ -71,8 +71,8 @@ class RowOffsets:
 
     def iter_held(self, part: int, span: range) -> Iterator[range]:
         """Yield, for each parameter, the elements of `span` in the unsharded flat weights that `part` holds."""
-        for (name, shape), whole in zip(self.shapes.items(), self.ranges, strict=True):
-            start, stop = (whole.start + row * shape[1:].numel() for row in self.offsets[name][part : part + 2])
+        for (name, shape), full_range in zip(self.shapes.items(), self.ranges, strict=True):
+            start, stop = (full_range.start + row * shape[1:].numel() for row in self.offsets[name][part : part + 2])
             yield range(max(start, span.start), min(stop, span.stop))
 
     def count_held(self, part: int, span: range) -> int:
@@ -187,7 +187,9 @@ class _Resharder:
         states = [{k.removeprefix(prefix): x for k, x in part.items() if k.startswith(prefix)} for part in self._parts]
         # Parts number their tensors differently if one of them has no state for a parameter.
         places = [locate_state_tensors(state) if state else {} for state in states]
-        first = next((index for index, whole in enumerate(self._old.ranges) if whole.start == span.start), None)
+        first = next(
+            (index for index, full_range in enumerate(self._old.ranges) if full_range.start == span.start), None
+        )
         tensors = {prefix + key: x for key, x in states[0].items()}
         for place, key in places[0].items():
             if first is None:

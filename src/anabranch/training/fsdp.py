@@ -85,12 +85,12 @@ class FsdpReplica(ModelReplica):
             with building_on_meta():
                 module = build_unchecked_model(run.config.model, run.seed, run.numerics)
             return module, module.iter_initial_weights(), None  # type: ignore[operator]
-        whole = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
+        full = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
         if run.user_objects.build is not build_model:
-            return copy_without_weights(whole), whole.named_parameters(), whole
-        if self._is_leader and (size := sum(p.nbytes for p in whole.parameters())) >= _LARGE_MODEL_BYTES:
+            return copy_without_weights(full), full.named_parameters(), full
+        if self._is_leader and (size := sum(p.nbytes for p in full.parameters())) >= _LARGE_MODEL_BYTES:
             logger.info(f"Each process builds the whole model ({format_memory_size(size)}), and then keeps its shard.")
-        return copy_without_weights(whole), whole.named_parameters(), None
+        return copy_without_weights(full), full.named_parameters(), None
 
     def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         return _FsdpJournal(self, self._worker, *args, **options)

@@ -104,7 +104,7 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
         f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
         + "".join(f"; test text from {file.name}" for file in files[1:] if file.source)
-        + (f"; {'' if has_ids else 'the last '}{format_count(left_out, unit)} left out" if left_out else "")
+        + (f"; {'' if has_ids else 'the last '}{left_out:,} {unit}{'s' * (left_out > 1)} left out" if left_out else "")
     )
     held_out, validation = _sample_for_evaluation(held_out), validation and _sample_for_evaluation(validation)
     for split, windows in (("validation", validation), (config.evaluation_split, held_out)):

@@ -39,7 +39,7 @@ _LIBRARIES = ("torch.", "transformers.", "peft.", "anabranch.")
 
 
 class Processor(NamedTuple):
-    """What one rank computes on.
+    """The device or cores on which one rank computes.
 
     Attributes:
         host: Name of the machine.
@@ -150,8 +150,8 @@ class TokenMeter:
         if run.model.is_language_model:
             tokens = torch.zeros(1, get_context(run.model), dtype=torch.int64, device="cpu")
             return cls(run, Batch(tokens, tokens), tokens.shape[1], processors)
-        found = _find_token_batch(run) if comm.rank == 0 else None
-        return cls(run, *found, processors) if found else None
+        sample = _find_token_batch(run) if comm.rank == 0 else None
+        return cls(run, *sample, processors) if sample else None
 
     def prepare_for_trackers(self, module: nn.Module) -> None:
         """Prepare the MFU before training if a tracker will log it. `module` is this rank's model, or its shard."""
@@ -209,10 +209,10 @@ class TokenMeter:
 def _gather_processors(run: ResolvedRun, comm: Communicator) -> list[Processor]:
     """Return the processors of the workers' ranks on rank 0, and an empty list on the other ranks. Collective."""
     limits, device = get_cpu_limits(), run.numerics.device
-    own = Processor(limits.host, os.getpid(), torch.get_num_threads(), limits.cores, dict(limits.quotas))
+    processor = Processor(limits.host, os.getpid(), torch.get_num_threads(), limits.cores, dict(limits.quotas))
     if device.type != "cpu":
-        own = own._replace(gpu=gpus.name(device), gpu_id=gpus.get_id(device))
-    gathered = cast(list[list[Any]] | None, get_untimed(comm).gather(cast(Json, list(own))))
+        processor = processor._replace(gpu=gpus.name(device), gpu_id=gpus.get_id(device))
+    gathered = cast(list[list[Any]] | None, get_untimed(comm).gather(cast(Json, list(processor))))
     return [Processor(*each) for each in (gathered or [])[run.server_ranks :]]
 
 

@@ -187,13 +187,13 @@ def _open_site(module: nn.Module, undo: ExitStack) -> "Site | None":
 
 
 def _check_same_sharding(comm: Communicator, site: "Site | None") -> None:
-    own = site.describe_shards() if site else {}
-    first = json.loads(broadcast_text(comm, json.dumps(own)))
-    for name in own | first:
-        if own.get(name) != first.get(name):
+    local = site.describe_shards() if site else {}
+    first = json.loads(broadcast_text(comm, json.dumps(local)))
+    for name in local | first:
+        if local.get(name) != first.get(name):
             raise UsageError(
                 f"The ranks of process_group hold different parts of {name}: rank {comm.rank} has "
-                f"{own.get(name, 'all of it')}, but rank 0 has {first.get(name, 'all of it')}. Shard the module in the "
+                f"{local.get(name, 'all of it')}, but rank 0 has {first.get(name, 'all of it')}. Shard the module in the "
                 "same way in every site, and join the ranks that hold the same shard."
             )
 
@@ -363,8 +363,8 @@ class Spread:
         state = {_HEADER: self._make_header()}
         with torch.no_grad():
             for number, runner in enumerate(self._runners):
-                own = self._sharded[number].export(runner.state()) if self._site else runner.state()
-                state |= {_get_key_prefix(number) + name: tensor for name, tensor in own.items()}
+                entries = self._sharded[number].export(runner.state()) if self._site else runner.state()
+                state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
             tensors = _clone(self._get_local_tensors())
             tensors = self._site.distribute_state(tensors) if self._site else tensors
             return state | {_MODULE + name: tensor for name, tensor in tensors.items()}

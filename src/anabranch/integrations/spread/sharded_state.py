@@ -78,8 +78,8 @@ class ShardedState:
         return distribute_tensor(table, self._mesh, [Shard(0)] * self._mesh.ndim, src_data_rank=None)
 
     def _take_own_rows(self, sharded: Mapping[str, Tensor]) -> Tensor:
-        own, saved = self._make_table(), sharded.get(_TABLE)
-        if saved is not None and torch.equal(to_local(saved)[:, 0].cpu(), to_local(own)[:, 0].cpu()):
+        expected, saved = self._make_table(), sharded.get(_TABLE)
+        if saved is not None and torch.equal(to_local(saved)[:, 0].cpu(), to_local(expected)[:, 0].cpu()):
             # In a very large site, several ranks have no rows.
             mesh = getattr(saved, "device_mesh", self._mesh) if is_dtensor(saved) else self._mesh
             if list(mesh.get_coordinate() or ()) == list(self._mesh.get_coordinate()):

@@ -71,7 +71,7 @@ def trace_layers(network: nn.Module, inputs: Shape, option: str) -> Iterator[Pla
     if not layers:
         raise UsageError(
             f"Cannot partition {type(network).__name__}, because it is not a plain sequence of layers. Pass a "
-            "torch.nn.Sequential without hooks."
+            f"torch.nn.Sequential without hooks. For training, {flag('cut', 'fsdp')} shards any module."
         )
     parameter, shape = next(network.parameters(), torch.empty(0)), inputs
     for number, (name, module) in enumerate(layers):

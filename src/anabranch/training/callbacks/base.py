@@ -103,7 +103,7 @@ class Epoch:
 
 
 class TokenRates(Protocol):
-    """What the built-in callbacks need to report a speed in tokens. `training.tokens.TokenMeter` documents it."""
+    """The figures with which the built-in callbacks report a speed in tokens. `training.tokens.TokenMeter` documents it."""
 
     length: int
     workers: int | None
