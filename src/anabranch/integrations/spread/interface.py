@@ -193,8 +193,8 @@ def _check_same_sharding(comm: Communicator, site: "Site | None") -> None:
         if local.get(name) != first.get(name):
             raise UsageError(
                 f"The ranks of process_group hold different parts of {name}: rank {comm.rank} has "
-                f"{local.get(name, 'all of it')}, but rank 0 has {first.get(name, 'all of it')}. Shard the module in the "
-                "same way in every site, and join the ranks that hold the same shard."
+                f"{local.get(name, 'all of it')}, but rank 0 has {first.get(name, 'all of it')}. Shard the module in "
+                "the same way in every site, and join the ranks that hold the same shard."
             )
 
 

@@ -103,7 +103,7 @@ class Epoch:
 
 
 class TokenRates(Protocol):
-    """The figures with which the built-in callbacks report a speed in tokens. `training.tokens.TokenMeter` documents it."""
+    """The figures with which callbacks report a speed in tokens. `training.tokens.TokenMeter` documents it."""
 
     length: int
     workers: int | None
