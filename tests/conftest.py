@@ -38,7 +38,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 
-TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "benchmark"}
+TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "cuda", "benchmark"}
 TIER_OF_FOLDER = {"docs": "docs", "papers": "papers"}
 TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "processes"}
 

@@ -32,12 +32,13 @@ from anabranch.errors import UsageError
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import escape_unprintable
-from anabranch.utils.launch_info import count_mpi_ranks
+from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks, get_launcher_rank
 from anabranch.utils.output import print_plain
 
 DESCRIPTION = """\
 The checks cover Python and its packages, the speed of torch, cores, MPI, shared memory, Slurm, datasets and disk space,
 followed by a self-test on two MPI ranks. They take a few seconds. The exit code is 1 if there is a problem.
+Under torchrun, it instead checks that training on the ranks' GPUs gives the results of DDP and FSDP2.
 """
 STYLES = {"ok": "green", "note": "yellow", "problem": "bold red"}
 
@@ -50,14 +51,20 @@ class Arguments:
     """Run a short self-test on two ranks under mpirun."""
     json: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
     """Also write the results and all collected details to this file, replacing it if it exists."""
+    width: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
+    """Under torchrun, the width of the 8 layers that are trained. Default: 2048 on GPUs, 256 on CPUs."""
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch doctor` and return the exit code, which is 1 if a check finds a problem."""
-    if count_mpi_ranks():
+    if count_mpi_ranks() and not count_torchrun_ranks():
         raise UsageError("`anabranch doctor` starts its own ranks. Run it without mpirun or srun.")
     options = parse_options(Arguments, arguments, "anabranch doctor", DESCRIPTION)
     console = Console(highlight=False)
+    if count_torchrun_ranks():
+        return _check_ranks(options, console)
+    if options.width is not None:
+        raise UsageError("--width applies only to the checks under torchrun. Remove it.")
     console.print(f"anabranch {__version__}: checking this machine …")
     diagnostics = collect_diagnostics()
     results = run_checks(diagnostics)
@@ -71,6 +78,28 @@ def main(arguments: Sequence[str]) -> int:
         _write_report(Path(options.json), results, diagnostics, test)
         print_plain(console, f"written to {options.json}")
     return int(any(finding.state == "problem" for finding in results))
+
+
+def _check_ranks(options: Arguments, console: Console) -> int:
+    """Train briefly on the ranks of torchrun, and print on rank 0 how the results compare with torch's own."""
+    from anabranch.cli.diagnostics.gpu_check import iter_findings  # The other checks must work without torch.
+
+    if options.width is not None and options.width < 8:
+        raise UsageError(f"--width must be at least 8, got {options.width}.")
+    if not options.self_test:
+        raise UsageError("Under torchrun, the self-test is the only check. Remove --no-self-test.")
+    console.quiet, results = get_launcher_rank() != 0, []
+    console.print(f"anabranch {__version__}: training briefly on all ranks (about a minute) …")
+    for finding in iter_findings(options.width):
+        _print_findings([finding], console)
+        results.append(finding)
+    console.print(summarize_findings(results))
+    problems = sum(finding.state == "problem" for finding in results)
+    if options.json is not None and not console.quiet:
+        make_folder(Path(options.json).parent)
+        content = {"anabranch": __version__, "problems": problems, "findings": [asdict(each) for each in results]}
+        write_json(Path(options.json), content)
+    return int(problems > 0)
 
 
 def collect_diagnostics() -> MachineFacts:

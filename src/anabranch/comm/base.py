@@ -12,6 +12,7 @@ A communicator may also have the optional members below. If a member is missing 
     virtual_time    the `VirtualTime` that work is charged to            time is real
     reads_gpus      whether messages and collectives accept GPU tensors  False
     over_parts      function that sums over a replica's model shards     every rank holds a full model
+    exchanges_on    device type whose tensors `start_exchange` sends     they use `isend` and `irecv`
     row_shard       (index, count) of the rows that it holds under FSDP  the shards are not rows
     locate_shards   function that places a user's shards in the model    the user has not sharded the model
     split_by_node   function that groups the ranks that share memory     all ranks, or only this rank
@@ -25,7 +26,7 @@ Access them through the functions in this module, which apply the defaults. A wr
 """
 
 import enum
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Literal, NamedTuple, NoReturn, Protocol, cast, runtime_checkable
 
@@ -370,3 +371,22 @@ class RequestGroup:
         while self._pending:
             self._pending[0].wait()
             del self._pending[0]
+
+
+def exchanges_directly(comm: Communicator, x: Tensor) -> bool:
+    """Return whether `start_exchange` sends tensors on the device of `x` from GPU to GPU."""
+    return x.device.type == getattr(comm, "exchanges_on", None)
+
+
+def start_exchange(
+    comm: Communicator, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], tag: int = 0
+) -> Request:
+    """Start to send and to receive at most one tensor for each peer.
+
+    Every rank must have a peer, and all ranks must start their exchanges and collectives in the same order.
+    """
+    if any(exchanges_directly(comm, x) for x in sends.values()):
+        request: Request = comm.start_exchange(sends, receives)  # type: ignore[attr-defined]
+        return request
+    receiving = [comm.irecv(out, source, tag) for source, out in receives.items()]
+    return RequestGroup(receiving + [comm.isend(x, to, tag) for to, x in sends.items()])

@@ -1,15 +1,17 @@
 """Shared memory for the processes of one machine, backed by a memory-mapped file.
 
-The file is unlinked as soon as all processes have mapped it. Nothing is left behind however they exit, and surviving
+The file is unlinked before it gets any space. No memory is left behind however the processes exit, and surviving
 processes keep the memory when another one fails.
 """
 
 import mmap
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import torch
 from torch import Tensor
@@ -63,31 +65,40 @@ def allocate_shared_in_ram(comm: Communicator, length: int, dtype: torch.dtype) 
     Use it for memory that is rewritten all the time, which a file on a disk would slow down.
     """
     like = torch.empty(length, dtype=dtype, device="meta")
-    has_room = DEV_SHM.is_dir() and get_free_bytes(DEV_SHM) >= like.nbytes + comm.size * MPI_BYTES_PER_RANK
+    has_room = DEV_SHM.is_dir() and _has_room(DEV_SHM, like.nbytes, comm.size)
     return _allocate(comm, like, has_room=has_room)
 
 
 def _allocate(comm: Communicator, local: Tensor, *, has_room: bool) -> Tensor:
-    is_leader = comm.rank == 0
-    encoded_path = _encode_text(_create_file(local.nbytes, comm.size) if is_leader and has_room else "")
-    comm.broadcast(encoded_path, 0)
-    path = _decode_text(encoded_path)
-    try:
-        memory = _map_file(path, local)
-        if is_leader and memory is not None and not local.is_meta:
-            memory.copy_(local)
-        all_mapped = torch.tensor(int(memory is not None))
-        comm.allreduce(all_mapped, "min")
-    finally:
-        if is_leader and path:
-            Path(path).unlink()
-    if memory is None or not int(all_mapped):
-        folders = " or ".join(map(str, _list_directories()))
-        raise SharedMemoryUnavailable(
-            f"Could not allocate {local.nbytes:,} bytes of shared memory for {format_count(comm.size, 'rank')}. "
-            f"Check that {folders} has enough free space and is the same directory for all ranks on the machine."
-        )
-    return memory
+    # Prefer a folder that keeps room for MPI, whose sparse files would otherwise end the ranks with SIGBUS.
+    folders = sorted(_list_directories(), key=lambda folder: not _has_room(folder, local.nbytes, comm.size))
+    candidates = iter(folders if has_room else ())
+    while True:
+        with ExitStack() as stack:
+            if (file := _open_together(comm, candidates, stack)) is None:
+                break
+            # The file has no name from here on, so a rank that is killed for lack of memory leaves nothing behind.
+            if _holds_on_all(comm, comm.rank > 0 or _try_reserving(file, local.nbytes)):
+                memory = _map_file(file, local)
+                if comm.rank == 0 and memory is not None and not local.is_meta:
+                    memory.copy_(local)
+                if _holds_on_all(comm, memory is not None) and memory is not None:
+                    return memory
+    raise SharedMemoryUnavailable(
+        f"Could not allocate {local.nbytes:,} bytes of shared memory for {format_count(comm.size, 'rank')}. "
+        f"Check that {' or '.join(map(str, _list_directories()))} has enough free space and is the same directory for "
+        "all ranks on the machine."
+    )
+
+
+def _has_room(folder: Path, size: int, ranks: int) -> bool:
+    """Return whether `folder` has `size` free bytes, beside those that MPI may need later if it is in use."""
+    return get_free_bytes(folder) >= size + ranks * MPI_BYTES_PER_RANK * ("mpi4py.MPI" in sys.modules)
+
+
+def _holds_on_all(comm: Communicator, condition: bool) -> bool:
+    comm.allreduce(vote := torch.tensor(int(condition)), "min")
+    return bool(vote)
 
 
 def _list_directories() -> list[Path]:
@@ -95,30 +106,41 @@ def _list_directories() -> list[Path]:
     return [folder for folder in (DEV_SHM, Path(tempfile.gettempdir())) if folder.is_dir()]
 
 
-def _create_file(size: int, ranks: int) -> str:
-    """Create a shared-memory file of `size` bytes and return its path, or "" if no folder has room."""
-    # Prefer a folder that keeps room for MPI, whose sparse files would otherwise end the ranks with SIGBUS.
-    for folder in sorted(
-        _list_directories(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK
-    ):
+def _open_together(comm: Communicator, folders: Iterator[Path], stack: ExitStack) -> BinaryIO | None:
+    """Return an empty, unlinked file that all ranks have opened, in the next of rank 0's `folders`. Collective."""
+    path, file = _create_file(folders) if comm.rank == 0 else "", None
+    try:
+        comm.broadcast(encoded := _encode_text(path), 0)
+        with suppress(OSError):
+            file = stack.enter_context(Path(_decode_text(encoded)).open("r+b"))  # noqa: SIM115
+        return file if _holds_on_all(comm, file is not None) else None
+    finally:
+        if path:
+            Path(path).unlink()
+
+
+def _create_file(folders: Iterator[Path]) -> str:
+    """Create an empty file in the next of `folders` that allows it, and return its path, or ""."""
+    for folder in folders:
         with suppress(OSError):
             handle, path = tempfile.mkstemp(prefix="anabranch-", dir=folder)
-            try:
-                reserve_space(handle, size)
-            except OSError:
-                Path(path).unlink()
-                continue
-            finally:
-                os.close(handle)
+            os.close(handle)
             return path
     return ""
 
 
-def _map_file(path: str, like: Tensor) -> Tensor | None:
-    """Map the file at `path` as a tensor with the size and dtype of `like`, or return None if it cannot be opened."""
+def _try_reserving(file: BinaryIO, size: int) -> bool:
     try:
-        with Path(path).open("r+b") as file:
-            return torch.frombuffer(mmap.mmap(file.fileno(), like.nbytes), dtype=like.dtype)
+        reserve_space(file.fileno(), size)
+    except OSError:
+        return False
+    return True
+
+
+def _map_file(file: BinaryIO, like: Tensor) -> Tensor | None:
+    """Map `file` as a tensor with the size and dtype of `like`, or return None if that fails."""
+    try:
+        return torch.frombuffer(mmap.mmap(file.fileno(), like.nbytes), dtype=like.dtype)
     except OSError:
         return None
 

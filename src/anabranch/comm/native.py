@@ -3,7 +3,7 @@
 All ranks still get the same result, but its rounding depends on the library and the number of processes.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Literal, Protocol, Self, runtime_checkable
 
@@ -13,12 +13,11 @@ from torch._C._distributed_c10d import ProcessGroup, Work
 
 from anabranch.comm import base, checks
 from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window
-from anabranch.comm.nccl import DeviceGroup, DeviceGroups, find_obstacle
+from anabranch.comm.nccl import DeviceGroup, DeviceGroups, find_obstacle, start_messages
 from anabranch.comm.reduce import HALF, divide, reduce_in_order
 from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import flag
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger
 
 AllreduceMode = Literal["auto", "ordered", "native"]
 
@@ -51,7 +50,8 @@ def using_allreduce(
         if mode == "native":
             notice(f"{flag('allreduce', 'native')} sums with MPI or Gloo instead of NCCL, because {obstacle}.")
         else:
-            logger.info(f"allreduce auto: ordered, because {obstacle}")
+            remedy = " Give each rank its own GPU, as with torch.cuda.set_device." * ("share a GPU" in obstacle)
+            notice(f"Sums and messages pass through host memory instead of NCCL, because {obstacle}.{remedy}")
     if obstacle or device.type == "cpu":
         yield NativeCommunicator(comm) if mode == "native" else comm
         return
@@ -62,8 +62,9 @@ def using_allreduce(
 class NativeCommunicator(CommunicatorWrapper):
     """A communicator wrapper whose floating-point sums and means use the library's own allreduce.
 
-    Half precision is added in float32. Other reductions are exact, and do not go to the library, whose maximum may drop
-    a NaN and whose small integers may saturate. A simulated communicator has no library, and adds in rank order.
+    Half precision is added in float32 on a CPU. On a GPU it is sent as it is, as by DDP. Other reductions are exact,
+    and do not go to the library, whose maximum may drop a NaN and whose small integers may saturate. A simulated
+    communicator has no library, and adds in rank order. Broadcasts, all-gathers and exchanges stay on the GPUs too.
 
     Args:
         comm: The communicator of a backend, without other wrappers.
@@ -89,6 +90,15 @@ class NativeCommunicator(CommunicatorWrapper):
         """The type of device, other than the CPU, whose tensors `allreduce` reduces where they are."""
         return self._groups.device.type if self._groups else None
 
+    @property
+    def exchanges_on(self) -> str | None:
+        """The type of device whose tensors `start_exchange` sends from GPU to GPU."""
+        return self.reduces_on if self._groups and self._groups.has_messages and self.size > 1 else None
+
+    def start_exchange(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> Request:
+        assert self._groups is not None
+        return _DeviceRequest(start_messages(self._group, self._groups.device, self.rank, sends, receives))
+
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks in place."""
         self._reduce(x, op, blocking=True).wait()
@@ -111,6 +121,10 @@ class NativeCommunicator(CommunicatorWrapper):
             self._group.allgather([list(rows.view(torch.uint8))], [x.view(torch.uint8)]).wait()
             reduce_in_order(rows, op, x)
             return CompletedRequest()
+        if on_device and x.dtype in HALF:
+            if op == "mean":  # before the sum, which could overflow in float16
+                divide(x, self.size)
+            return _DeviceRequest(self._group.allreduce([x]))
         total = x.float() if x.dtype in HALF else x
         request = _DeviceRequest(self._group.allreduce([total])) if on_device else self._sum(total, blocking=blocking)
         return _PendingResult(request, total, x, self.size if op == "mean" else 1)
@@ -130,10 +144,23 @@ class NativeCommunicator(CommunicatorWrapper):
         return self._groups.connect(self._comm)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        self._comm.allgather(x, out)
+        if x.device.type != self.reduces_on:
+            self._comm.allgather(x, out)
+            return
+        checks.check_allgather(x, out, self.size)
+        if self.size == 1 or not x.numel():
+            out.view(-1).copy_(x.view(-1))
+        else:
+            self._group.allgather([list(_view_bytes(out).view(self.size, -1))], [_view_bytes(x)]).wait()
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        self._comm.broadcast(x, root)
+        if x.device.type != self.reduces_on:
+            self._comm.broadcast(x, root)
+            return
+        checks.check_tensor(x, "broadcast")
+        checks.check_rank(root, self.size, "broadcast's root")
+        if self.size > 1 and x.numel():
+            self._group.broadcast(_view_bytes(x), root).wait()
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         self._comm.send(x, to, tag)
@@ -155,6 +182,10 @@ class NativeCommunicator(CommunicatorWrapper):
 
     def _wrap(self, comm: Communicator) -> Self:
         return type(self)(comm, self._groups)
+
+
+def _view_bytes(x: Tensor) -> Tensor:
+    return x.view(-1).view(torch.uint8)  # NCCL lacks some dtypes
 
 
 class _DeviceRequest:

@@ -1,11 +1,12 @@
-"""Process groups that reduce GPU tensors without copying them to the host: NCCL's, or the user's own.
+"""Process groups that reduce and send GPU tensors without copying them to the host: NCCL's, or the user's own.
 
 This code has not run on a real GPU (docs/gpus.md).
 """
 
 import platform
 import secrets
-from collections.abc import Callable, Sequence
+import socket
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, Self, cast
 
 import torch
@@ -26,6 +27,9 @@ class DeviceGroup(Protocol):
 
     def allgather(self, outputs: Sequence[Sequence[Tensor]], tensors: Sequence[Tensor]) -> Work:
         """Start copying each rank's single tensor into its entry of the single list in `outputs`."""
+
+    def broadcast(self, tensor: Tensor, root: int) -> Work:
+        """Start overwriting `tensor` with that of rank `root`."""
 
     def shutdown(self) -> None:
         """Wait for all operations, and close the group."""
@@ -95,14 +99,19 @@ class DeviceGroups:
 
     A group takes GPU memory, so it is created by its first use. `user_group` has the same ranks as `world`, and is used
     for them if it supports the device.
+
+    Attributes:
+        has_messages: Whether the groups are NCCL's, which `start_messages` needs.
     """
 
     def __init__(self, world: Communicator, device: torch.device, user_group: dist.ProcessGroup | None) -> None:
         self.device, self._world = device, world
         self._groups: dict[Communicator, DeviceGroup] = {}
         self._created: list[tuple[DeviceGroup, Store]] = []
+        self.has_messages = device.type == "cuda"
         if user_group is not None and has_backend(user_group, device):
             self._groups[world] = cast(DeviceGroup, user_group)
+            self.has_messages = "cuda:nccl" in dist.get_backend_config(user_group).split(",")
 
     def connect(self, comm: Communicator) -> DeviceGroup:
         """Return the process group of the ranks of `comm`. The first call for each communicator is collective."""
@@ -127,6 +136,21 @@ class DeviceGroups:
             self._world.barrier()  # NCCL's monitor threads poll the stores, which must outlive the groups on all ranks.
 
 
+def start_messages(
+    group: Any, device: torch.device, rank: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
+) -> Work:
+    """Start sends and receives as one operation of NCCL, as `batch_isend_irecv` does for a registered group."""
+    backend = group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
+    backend._start_coalescing()
+    for peer in sorted({*sends, *receives}):  # Both ranks of a pair list its two messages in the same order.
+        calls = [(backend.send, sends.get(peer)), (backend.recv, receives.get(peer))]
+        for call, x in calls if rank < peer else reversed(calls):
+            if x is not None:
+                call([x], peer, 0)
+    work: Work = backend._end_coalescing()
+    return work
+
+
 def open_store(comm: Communicator) -> Store:
     """Return an empty key-value store that the ranks of `comm` share. Collective.
 
@@ -134,7 +158,18 @@ def open_store(comm: Communicator) -> Store:
     """
     if (store := getattr(comm, "store", None)) is not None:
         return PrefixStore(broadcast_text(comm, secrets.token_hex(8)), store)
-    server = None if comm.rank else TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False)
-    host = LOOPBACK if Feature.SHARED in comm.provides else platform.node()
+    is_local = Feature.SHARED in comm.provides
+    server, host = None if comm.rank else _serve_store(is_local=is_local), LOOPBACK if is_local else platform.node()
     host, port = broadcast_text(comm, f"{host} {server.port}" if server else "").split()
     return server or TCPStore(host, int(port))
+
+
+_open_store = open_store  # deprecated
+
+
+def _serve_store(*, is_local: bool) -> TCPStore:
+    if not is_local:
+        return TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False)
+    listener = socket.create_server((LOOPBACK, 0))  # A store's own socket listens on all interfaces, whatever its host.
+    port = listener.getsockname()[1]
+    return TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())

@@ -1,10 +1,10 @@
 """GPU tensor support for CPU-only communicators, by staging the data through pinned CPU memory.
 
-Window operations are always staged. Messages and collectives are passed directly if MPI is CUDA-aware, and so is a
-native allreduce that has NCCL.
+Window operations are always staged. Messages and collectives are passed directly if MPI is CUDA-aware, and so are
+the collectives and exchanges of a native communicator that has NCCL.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Self
 
@@ -36,6 +36,10 @@ class StagingCommunicator(CommunicatorWrapper):
         self._device = device
         self._direct = device.type == "cuda" and base.supports_gpu_tensors(comm)
         self.reduces_on: str | None = getattr(comm, "reduces_on", None)
+        self.exchanges_on: str | None = getattr(comm, "exchanges_on", None)
+
+    def start_exchange(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> Request:
+        return base.start_exchange(self._comm, sends, receives)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         with nullcontext(x) if x.device.type == self.reduces_on else self._stage(x, "allreduce") as staged:
@@ -60,6 +64,9 @@ class StagingCommunicator(CommunicatorWrapper):
         return _StagedReceive(base.start_allreduce(self._comm, staged, op), staged, x)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
+        if x.device.type == self.reduces_on:
+            self._comm.allgather(x, out)
+            return
         staged_input, staged_output = (
             self._stage(x, "allgather", written=False),
             self._stage(out, "allgather", read=False),
@@ -68,6 +75,9 @@ class StagingCommunicator(CommunicatorWrapper):
             self._comm.allgather(staged, gathered)
 
     def broadcast(self, x: Tensor, root: int) -> None:
+        if x.device.type == self.reduces_on:
+            self._comm.broadcast(x, root)
+            return
         is_root = self.rank == root
         with self._stage(x, "broadcast", read=is_root, written=not is_root) as staged:
             self._comm.broadcast(staged, root)

@@ -10,6 +10,9 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 
+_HASHED_WORDS, _MAX_HASHED_PIECES = 2**13, 32  # Pieces limit the temporaries, but each launches kernels.
+_SCATTER = 0x2545F491  # odd, so that a product loses no bit
+
 
 @torch.no_grad()
 def broadcast_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) -> None:
@@ -20,8 +23,10 @@ def broadcast_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int =
         tensor.copy_(content)
 
 
-def broadcast_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0) -> dict[str, Tensor]:
-    """Broadcast the dict `tensors` from rank `root`, and return it with CPU tensors on every rank. Collective.
+def broadcast_named_tensors(
+    comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0, device: torch.device | str = "cpu"
+) -> dict[str, Tensor]:
+    """Broadcast the dict `tensors` from rank `root`, and return it with tensors on `device` on every rank. Collective.
 
     The other ranks do not need to know the names and shapes.
     """
@@ -29,9 +34,9 @@ def broadcast_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], r
     shared = {}
     for name, dtype, shape in json.loads(broadcast_text(comm, json.dumps(layout), root)):
         if comm.rank == root:
-            shared[name] = tensors[name].detach().cpu().contiguous()
+            shared[name] = tensors[name].detach().to(device).contiguous()
         else:
-            shared[name] = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            shared[name] = torch.empty(shape, dtype=getattr(torch, dtype), device=device)
         if shared[name].numel():
             comm.broadcast(shared[name].view(-1).view(torch.uint8), root=root)
     return shared
@@ -75,14 +80,37 @@ def broadcast_text(comm: Communicator, text: str, root: int = 0) -> str:
 
 
 def compute_checksum(tensor: Tensor) -> int:
-    """Return the CRC-32 of the tensor's elements."""
+    """Return the CRC-32 of the tensor's elements. Files store it. To compare ranks, use `hash_tensors`."""
     return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
 
 
+def hash_tensors(tensors: Iterable[Tensor]) -> list[int]:
+    """Return a 62-bit hash of each tensor's elements. It is computed on their device, and is the same on any device."""
+    sums = [_sum_weighted_words(x) for x in tensors]
+    pairs = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else []
+    return [(first % 2**31) << 31 | second % 2**31 for first, second in pairs]
+
+
+def _sum_weighted_words(tensor: Tensor) -> Tensor:
+    """Return two sums, modulo 2^32, of the 16-bit words of `tensor` times numbers that depend on their positions."""
+    content = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    words = content.view(torch.int16) if tensor.itemsize > 1 and len(content) else content
+    length = max(_HASHED_WORDS, len(words) // _MAX_HASHED_PIECES)
+    total = words.new_zeros(2, dtype=torch.int32)
+    factors = torch.arange(1, 2 * min(length, len(words)) + 1, 2, dtype=torch.int32, device=words.device).mul_(_SCATTER)
+    factors.bitwise_xor_(factors >> 15).bitwise_or_(1)  # Changes could cancel in sums with evenly spaced factors.
+    for piece in torch.split(words, length):
+        products = piece.int().mul_(factors[: len(piece)])
+        first = products.sum(dtype=torch.int32)
+        second = products.bitwise_right_shift_(9).mul_(factors[: len(piece)]).sum(dtype=torch.int32)
+        total.mul_(_SCATTER).add_(torch.stack([first, second]))
+    return total
+
+
 def find_differences(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return the names of the tensors whose checksums differ between the ranks. Collective."""
+    """Return the names of the tensors whose hashes differ between the ranks. Collective."""
     if comm.size == 1:
         return []
-    sums = torch.tensor([compute_checksum(x) for x in tensors.values()], device="cpu")
+    sums = torch.tensor(hash_tensors(tensors.values()), dtype=torch.int64, device="cpu")
     comm.allreduce(extremes := torch.stack([sums, -sums]), "max")
     return [name for name, difference in zip(tensors, extremes.sum(0).tolist(), strict=True) if difference]

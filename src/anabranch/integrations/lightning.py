@@ -25,6 +25,8 @@ __all__ = ["SpreadCallback"]
 
 _KEY = "anabranch"  # the checkpoint's entry: a list with each rank's state, as a uint8 tensor
 
+_PIECE_BYTES = 2**22  # NCCL sends only from the GPU, which may have no room for a whole state.
+
 
 class SpreadCallback(Callback):
     """A callback that makes Lightning's `Trainer` synchronize its ranks with a strategy instead of DDP.
@@ -166,10 +168,13 @@ def _gather(content: bytes, trainer: Trainer) -> list[Tensor]:
     length = torch.tensor([len(content)], device=device)
     if trainer.global_rank:
         dist.send(length, 0)
-        dist.send(states[0].to(device), 0)
+        for piece in torch.split(states[0], _PIECE_BYTES):
+            dist.send(piece.to(device), 0)
         return []
     for rank in range(1, trainer.world_size):
         dist.recv(length, rank)
-        dist.recv(state := torch.empty(int(length), dtype=torch.uint8, device=device), rank)
-        states.append(state.cpu())
+        states.append(torch.empty(int(length), dtype=torch.uint8, device="cpu"))
+        for piece in torch.split(states[-1], _PIECE_BYTES):
+            dist.recv(received := torch.empty_like(piece, device=device), rank)
+            piece.copy_(received)
     return states

@@ -1,6 +1,7 @@
 """Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from typing import TypeVar
@@ -11,6 +12,8 @@ from torch.nn.parameter import is_lazy
 
 from anabranch.errors import UsageError
 from anabranch.utils.copy_on_write import get_address, is_copy_on_write
+
+_ALIGNMENT = 16  # bytes
 
 
 def to_local(tensor: Tensor) -> Tensor:
@@ -115,20 +118,35 @@ class FlatParameters:
     Args:
         parameters: The parameters, each listed once.
         master: Whether parameters may have any floating-point dtypes. `weights` then has at least float32 precision.
+        keeps_half: Whether, with `master`, `weights` has the dtype of the parameters if they all have the same.
+        fixed: Indices of parameters that must stay in their own memory, and are therefore copied.
+        on_host: Whether `weights` is a copy in host memory, wherever the parameters are.
 
     Attributes:
         weights: The flat tensor [P].
         parts: Views of `weights`, one in the shape of each parameter, or of its local shard.
         is_sharded: Whether any parameter is a DTensor.
+        is_separate: Whether no parameter is a view of `weights`, because they are sharded or on another device.
         frozen: Indices of the parameters that were frozen after construction, as detected by `pull`.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], *, master: bool = False) -> None:
+    def __init__(
+        self,
+        parameters: Sequence[nn.Parameter],
+        *,
+        master: bool = False,
+        keeps_half: bool = False,
+        fixed: Container[int] = (),
+        on_host: bool = False,
+    ) -> None:
         self.parameters = parameters = list(parameters)
-        dtype = _flat_dtype(parameters, master=master)
+        for device in {p.device for p in parameters}:
+            check_device(device)
+        dtype = _flat_dtype(parameters, master=master and not (keeps_half and len({p.dtype for p in parameters}) == 1))
         self.is_sharded = any(map(is_dtensor, parameters))
+        self.is_separate, self._device = self.is_sharded or on_host, to_local(parameters[0]).device
         aliases = find_aliases([to_local(p) for p in parameters])
-        self.aliases = [] if self.is_sharded else aliases  # those that must be restored after moving a parameter
+        self.aliases = [] if self.is_separate else aliases  # those that must be restored after moving a parameter
         self.frozen: set[int] = set()
         self._trainable = [p.requires_grad for p in parameters]
         self._dtypes = [p.dtype for p in parameters]
@@ -136,11 +154,12 @@ class FlatParameters:
         self._copied = self._aliased | {
             index
             for index, p in enumerate(parameters)
-            if self.is_sharded or (master and (p.dtype != dtype or not p.is_contiguous()))
+            if self.is_separate or index in fixed or (master and (p.dtype != dtype or not p.is_contiguous()))
         }
         existing = None if self._copied else _shared_storage(parameters)
         size = sum(to_local(p).numel() for p in parameters)
-        self.weights = to_local(parameters[0]).detach().new_empty(size, dtype=dtype) if existing is None else existing
+        device = "cpu" if on_host else self._device
+        self.weights = torch.empty(size, dtype=dtype, device=device) if existing is None else existing
         self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.
         self._views = [with_own_storage(part) for part in self.parts] if master else self.parts
@@ -152,6 +171,7 @@ class FlatParameters:
                 if index not in self._copied:
                     parameter.data = self._views[index]  # Freeing the old storage now limits peak memory.
             restore_aliases(parameters, self.aliases)
+            _forget_compiled_alignment(parameters)
 
     def pull(self, *, freeze: bool = True, values: bool = True) -> None:
         """Copy the changes that user code made to the parameters into the flat tensor.
@@ -178,7 +198,7 @@ class FlatParameters:
 
     def move_to(self, weights: Tensor) -> None:
         """Make `weights`, which must hold the same values, the flat tensor. This does not support `master`."""
-        self.weights = weights
+        self.weights, self._device = weights, weights.device
         self.parts = self._views = split_into_views(weights, self.parameters)
         for parameter, address, part in zip(self.parameters, self._addresses, self.parts, strict=True):
             if parameter.data_ptr() == address:
@@ -191,7 +211,7 @@ class FlatParameters:
 
         Copying them in that case would free nothing, and raise the peak memory by the size of the model.
         """
-        if self.is_sharded:
+        if self.is_separate:
             return
         views = [p for p, address in zip(self.parameters, self._addresses, strict=True) if p.data_ptr() == address]
         if self._views is self.parts or len(views) < len(self.parameters):
@@ -202,7 +222,7 @@ class FlatParameters:
 
     def _freeze(self, index: int) -> None:
         if index not in self.frozen:
-            if self.is_sharded:  # the last updates may not have been pulled
+            if self.is_separate:  # the last updates may not have been pulled
                 self._take_values(index)
             self.frozen.add(index)
             if index not in self._copied:
@@ -212,7 +232,7 @@ class FlatParameters:
     def _take_values(self, index: int) -> None:
         parameter, part = self.parameters[index], self.parts[index]
         values = to_local(parameter).detach()
-        if (values.shape, values.dtype, values.device) != (part.shape, self._dtypes[index], part.device):
+        if (values.shape, values.dtype, values.device) != (part.shape, self._dtypes[index], self._device):
             raise UsageError(
                 f"A parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
                 f"{list(values.shape)}, {values.dtype}, on {values.device}. Make this change before or after training."
@@ -222,6 +242,7 @@ class FlatParameters:
         else:
             # Keep the digits that the parameter cannot hold, so that small outer updates add up. Drop them where
             # they would change the rounded value.
+            values = values.to(part.device)
             part.sub_(part.to(values.dtype)).add_(values)
             torch.where(part.to(values.dtype) == values, part, values, out=part)
         self.frozen.discard(index)
@@ -233,10 +254,28 @@ class FlatParameters:
 def with_own_storage(view: Tensor) -> Tensor:
     """Return a zero-copy version of `view` whose storage covers only its own elements, not the whole base tensor.
 
-    `view` must be contiguous.
+    `view` must be contiguous. The storage starts at an aligned address, up to 15 bytes earlier, because `torch.compile`
+    infers from the storage offset whether a kernel may use vector loads.
     """
     start = int(view.storage_offset()) * view.element_size()
-    return view.new_empty(0).set_(view.untyped_storage()[start : start + view.nbytes], 0, view.shape, view.stride())
+    extra = min(view.data_ptr() % _ALIGNMENT, start) if view.numel() else 0
+    storage = view.untyped_storage()[start - extra : start + view.nbytes]
+    return view.new_empty(0).set_(storage, extra // view.element_size(), view.shape, view.stride())
+
+
+def _forget_compiled_alignment(parameters: Sequence[nn.Parameter]) -> None:
+    """Discard GPU code that was compiled while parameters that are now misaligned had memory of their own."""
+    if "torch._inductor" in sys.modules and any(p.is_cuda and to_local(p).data_ptr() % _ALIGNMENT for p in parameters):
+        torch.compiler.reset()
+
+
+def check_device(device: torch.device) -> None:
+    """Raise a `UsageError` for Apple's MPS, where `data_ptr` is no address and slices of a storage are invalid."""
+    if device.type == "mps":
+        raise UsageError(
+            "The model is on Apple's MPS device, which is not supported. Train on the CPU: call model.cpu(), or pass "
+            'use_cpu=True to the TrainingArguments of transformers, or accelerator="cpu" to Lightning.'
+        )
 
 
 def _flat_dtype(parameters: Sequence[nn.Parameter], *, master: bool) -> torch.dtype:

@@ -10,10 +10,10 @@ from torch.nn.parameter import is_lazy
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.staging import wrap_for_device
-from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text
+from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text, hash_tensors
 from anabranch.errors import UsageError
 from anabranch.models.flat import to_local
-from anabranch.models.frozen import compute_digest, find_frozen
+from anabranch.models.frozen import find_frozen
 from anabranch.models.state import FROZEN, UNTRAINED, ModuleState
 
 _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
@@ -96,7 +96,8 @@ def share_state(comm: Communicator, state: ModuleState, examples: int | None = N
 
 def _find_identical(comm: Communicator, tensors: Mapping[str, Tensor]) -> set[str]:
     """Return the names of the `tensors` that are bitwise identical on all ranks, by comparing hashes. Collective."""
-    local = {name: compute_digest(to_local(tensor)) for name, tensor in tensors.items()}
+    hashes = zip(tensors.items(), hash_tensors(map(to_local, tensors.values())), strict=True)
+    local = {name: f"{x.dtype}{list(x.shape)}{value}" for (name, x), value in hashes}
     first = json.loads(broadcast_text(comm, json.dumps(local)))
     if not first:
         return set()

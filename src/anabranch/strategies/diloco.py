@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
+from anabranch.errors import flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
@@ -29,6 +30,7 @@ from anabranch.strategies.outer import (
     check_outer_optimizer,
     make_outer_rule,
     momentum_option,
+    offload_option,
     outer_optimizer_option,
     rate_option,
     train_in_rounds,
@@ -37,6 +39,7 @@ from anabranch.strategies.sending import compress_option, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
+from anabranch.utils.notices import notice
 
 
 @declared(
@@ -65,6 +68,7 @@ class DiLoCo:
     compress: str = compress_option()
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
+    offload: bool = offload_option(False, "off")
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -78,6 +82,7 @@ class DiLoCo:
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and take an outer step with all ranks after each round."""
         outer = self.outer_optimizer or make_outer_rule(self)
-        return train_in_rounds(
-            task, comm, self.rule, outer, self.every, self.compress, weight_by_examples=self.weight_by_examples
-        )
+        if self.offload and task.objective.weights.is_cpu and comm.rank == 0:
+            notice(f"{flag('offload')} has no effect on diloco, because the model is not on a GPU.")
+        options = {"weight_by_examples": self.weight_by_examples, "offload": self.offload}
+        return train_in_rounds(task, comm, self.rule, outer, self.every, self.compress, **options)

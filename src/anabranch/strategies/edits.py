@@ -138,7 +138,7 @@ class CallbackEdits:
         weights.masked_scatter_(mask, self._edit.values)
         for start, copy in self._copies:
             part = slice(start, start + len(copy))
-            torch.where(mask[part], weights[part], copy, out=copy)
+            torch.where(mask[part].to(copy.device), weights[part].to(copy.device), copy, out=copy)
 
     def forget(self) -> None:
         """Drop the last changes, because training has moved on."""

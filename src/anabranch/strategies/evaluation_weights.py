@@ -11,6 +11,18 @@ EvaluationWeights = Callable[[Communicator], Tensor]
 """A collective function that returns the final weights [P] if training stopped now. All ranks get the same result."""
 
 
+def overwriting(function: EvaluationWeights) -> EvaluationWeights:
+    """Mark `function` as one that, given `overwrite=True`, may use the objective's weights as its only buffer."""
+    vars(function)["can_overwrite"] = True
+    return function
+
+
+def store_evaluation_weights(function: EvaluationWeights, comm: Communicator, weights: Tensor) -> None:
+    """Replace the objective's `weights` with those from `function`, if possible without a copy. Collective."""
+    options = {"overwrite": True} if getattr(function, "can_overwrite", False) else {}
+    weights.copy_(function(comm, **options))
+
+
 def mean_of(w: Tensor) -> EvaluationWeights:
     """Return a function that averages the weights `w` over all ranks, so that the average can be evaluated.
 
@@ -19,8 +31,9 @@ def mean_of(w: Tensor) -> EvaluationWeights:
     `w` has shape [P].
     """
 
-    def mean(comm: Communicator) -> Tensor:
-        average = w.clone()
+    @overwriting
+    def mean(comm: Communicator, *, overwrite: bool = False) -> Tensor:
+        average = w if overwrite else w.clone()
         comm.allreduce(average, op="mean")
         return average
 

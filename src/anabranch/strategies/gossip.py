@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from anabranch.comm.base import Communicator, RequestGroup
+from anabranch.comm.base import Communicator, start_exchange
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import Exchange, declared
@@ -65,10 +65,10 @@ class Gossip:
                 links = list(zip(self._links(task, comm), buffers, strict=False))
                 if links:
                     sent.copy_(w)
-                receives = [comm.irecv(buffer, source, _WEIGHTS) for (source, _), buffer in links]
-                sends = [comm.isend(sent, destination, _WEIGHTS) for (_, destination), _ in links]
+                sends = {destination: sent for (_, destination), _ in links}
+                request = start_exchange(comm, sends, {source: buffer for (source, _), buffer in links}, _WEIGHTS)
                 loss = task.objective.descend(batch, optimizer)
-                RequestGroup(receives + sends).wait()
+                request.wait()
                 for _, received in links:
                     w.add_(received.sub_(sent), alpha=1 / (len(links) + 1))
                 yield task.step(loss, batch)

@@ -9,12 +9,12 @@ from anabranch.strategies.declaration import capabilities_of, declares_exchange
 from anabranch.utils.notices import notice
 
 
-def explain_strategy(strategy: Strategy) -> str | None:
-    """Return why `strategy` exchanges its updates without an allreduce, or None if it may use one."""
+def explain_strategy(strategy: Strategy, *, on_gpu: bool = False) -> str | None:
+    """Return why `strategy` has no use for the library, or None if it may have. NCCL also carries messages."""
     name, capabilities = catalogue.name_of(strategy), capabilities_of(strategy)
     if capabilities.asynchronous:
         return f"{name or 'an asynchronous strategy'} exchanges its updates without an allreduce"
-    if not declares_exchange(strategy):  # a subclass may communicate in other ways
+    if on_gpu or not declares_exchange(strategy):  # a subclass may communicate in other ways
         return None
     exchange = capabilities.exchange
     if exchange.content and not exchange.by_allreduce:

@@ -24,7 +24,7 @@ from anabranch.errors import UsageError
 from anabranch.optim import FlatOptimizer, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.optim.user import TorchOptimizers
-from anabranch.strategies.evaluation_weights import EvaluationWeights, mean_of
+from anabranch.strategies.evaluation_weights import EvaluationWeights, mean_of, overwriting
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, check_not_model_parallel
 from anabranch.strategies.task import Task
@@ -113,14 +113,16 @@ def train_in_rounds(
     compress: str = NONE,
     *,
     weight_by_examples: bool = False,
+    offload: bool = False,
 ) -> Iterator[Step]:
     """Alternate `every` local steps of the `inner` optimizer with one synchronized step of the `outer` optimizer.
 
-    If `every` is None, a round is one epoch. `compress` names the codec for the outer gradients.
+    If `every` is None, a round is one epoch. `compress` names the codec for the outer gradients. With `offload`, the
+    global weights and the outer optimizer of a model on a GPU are in host memory.
     """
     w = task.objective.weights  # [P]
     comm.broadcast(w, root=0)
-    common = w.clone()  # W
+    common = copy_weights(w, offload=offload)  # W
     task.keep("weights", w)
     task.keep("common", common, copy_of=w, scope="replicated")
     optimizer = task.optimizer(inner, w)
@@ -140,6 +142,37 @@ def train_in_rounds(
     rounds.end()
 
 
+def offload_option(default: bool | None, default_text: str) -> Any:
+    """Return the dataclass field for a strategy's `offload` option."""
+    return option(
+        default,
+        "save memory by keeping the outer state in pinned host memory on a GPU, or with streaming-diloco on the CPU in "
+        "temporary files if the model has 32 MB or more",
+        default_text=default_text,
+    )
+
+
+def copy_weights(w: Tensor, *, offload: bool) -> Tensor:
+    """Return a copy of `w`, with `offload` in pinned host memory if `w` is on a GPU."""
+    return torch.empty_like(w, device="cpu", pin_memory=True).copy_(w) if offload and w.is_cuda else w.clone()
+
+
+def iter_on_device(common: Tensor, like: Tensor) -> Iterator[tuple[slice, Tensor]]:
+    """Yield slices that cover `common`, each with its values on the device of `like`. Few are there at a time."""
+    if common.device == like.device:
+        yield slice(None), common
+        return
+    for piece in iter_slices(like):
+        yield piece, common[piece].to(like.device)
+
+
+def subtract(common: Tensor, w: Tensor, out: Tensor) -> Tensor:
+    """Store `common - w` in `out`, which may be `w`, and return it. `common` may be in host memory."""
+    for piece, values in iter_on_device(common, w):
+        torch.sub(values, w[piece], out=out[piece])
+    return out
+
+
 def preview_round(
     rounds: Rounds,
     common: Tensor,
@@ -152,10 +185,12 @@ def preview_round(
     `rule` is what the outer optimizer `outer` was created from.
     """
 
-    def final_weights(ranks: Communicator) -> Tensor:
+    @overwriting
+    def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
         if not rounds.is_mid_round:
             return common
-        g = averager.preview(common - rounds.task.objective.weights, ranks)
+        w = rounds.task.objective.weights
+        g = averager.preview(subtract(common, w, out=w if overwrite else torch.empty_like(w)), ranks)
         return preview_outer_step(g, common, outer, rule) if outer else torch.sub(common, g, out=g)
 
     return final_weights
@@ -168,6 +203,8 @@ def preview_outer_step(
 
     `rule` is what `outer` was created from. The optimizer and `common` are unchanged.
     """
+    if g.device != common.device:
+        return g.copy_(preview_outer_step(g.to(common.device), common, outer, rule))
     if not isinstance(rule, Rule):  # a user's optimizer may need whole parameters
         return g.copy_(outer.preview_step(g))
     state = outer.state()
@@ -184,9 +221,9 @@ def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averag
 
     The gradient is the mean of `common - w` over all ranks. `common` and `w` have shape [P].
     """
-    torch.sub(common, w, out=w)
+    subtract(common, w, out=w)
     averager(w)  # g
-    outer.step(w)
+    outer.step(w.to(common.device))
     w.copy_(common)
 
 

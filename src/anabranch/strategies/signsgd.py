@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
+from anabranch.comm.compression.torch_codecs import pack_bits, unpack_bits
 from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, Exchange, declared
 from anabranch.strategies.signs import sign_update, weight_decay_option
@@ -91,12 +92,25 @@ def majority(votes: Tensor, comm: Communicator, out: Tensor | None = None) -> Te
 
     `votes` has shape [P]. The result is stored in `out`, if it is given. This is a collective call.
     """
-    ballots = torch.empty(comm.size, -(-len(votes) // 8), dtype=torch.uint8, device="meta" if votes.is_meta else "cpu")
-    comm.allgather(ballots[0] if votes.is_meta else torch.from_numpy(np.packbits(votes.cpu().numpy())), ballots)
     out = torch.empty_like(votes, dtype=torch.int32) if out is None else out
+    if not (votes.is_cpu or votes.is_meta):
+        return _count_on_device(votes, comm, out)
+    ballots = torch.empty(comm.size, -(-len(votes) // 8), dtype=torch.uint8, device="meta" if votes.is_meta else "cpu")
+    comm.allgather(ballots[0] if votes.is_meta else torch.from_numpy(np.packbits(votes.numpy())), ballots)
     for piece in () if votes.is_meta else iter_slices(votes):
         positive_counts = np.zeros(piece.stop - piece.start, np.int32)
         for ballot in ballots.numpy():
             positive_counts += np.unpackbits(ballot[piece.start // 8 :], count=len(positive_counts))
         out[piece].copy_(torch.from_numpy(2 * positive_counts - comm.size).sign_())
+    return out
+
+
+def _count_on_device(votes: Tensor, comm: Communicator, out: Tensor) -> Tensor:
+    ballot = pack_bits(votes.view(torch.uint8), 1)
+    comm.allgather(ballot, ballots := ballot.new_empty(comm.size, len(ballot)))
+    for piece in iter_slices(votes):
+        counts = out[piece].zero_()
+        for row in ballots:
+            counts += unpack_bits(row[piece.start // 8 :], 1, len(counts))
+        counts.mul_(2).sub_(comm.size).sign_()
     return out

@@ -34,15 +34,20 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.evaluation_weights import overwriting
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option, locate_blocks
 from anabranch.strategies.outer import (
     check_outer_optimizer,
+    copy_weights,
+    iter_on_device,
     make_outer_optimizer,
     make_outer_rule,
     momentum_option,
+    offload_option,
     outer_optimizer_option,
     preview_outer_step,
     rate_option,
+    subtract,
 )
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import compress_option, compute_example_weight, weight_option
@@ -82,9 +87,7 @@ class StreamingDiLoCo:
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
-    offload: bool = option(
-        True, "on the CPU, keep the outer state of a model of 32 MB or more in temporary files, to save memory"
-    )
+    offload: bool | None = offload_option(None, "on for a CPU, off for a GPU")
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -136,8 +139,9 @@ class StreamingDiLoCo:
             for part in parts:
                 part.settle()
 
-        def final_weights(ranks: Communicator) -> Tensor:
-            weights = torch.empty_like(w)
+        @overwriting
+        def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
+            weights = w if overwrite else torch.empty_like(w)
             for part, out in zip(parts, weights.split_with_sizes(sizes), strict=True):
                 part.preview(ranks, out, fresh=part in sent_ago(0))
             return weights
@@ -172,7 +176,7 @@ class _Fragment:
         weight: float,
     ) -> None:
         self._task, self._p, self._weight = task, p, weight
-        self._w, self._common, self._delta = w, w.clone(), delta[: len(w)]
+        self._w, self._common, self._delta = w, copy_weights(w, offload=bool(options.offload)), delta[: len(w)]
         # The shards of a model must communicate in the same steps, so one without a share sends a zero.
         is_empty_share = not len(w) and hasattr(comm, "over_parts")
         self._message = w.new_zeros(1) if is_empty_share else self._delta
@@ -180,7 +184,7 @@ class _Fragment:
         self._mean = BucketedMean(comm, self._message, codec, task.objective.applied)
         self._rule = options.outer_optimizer or make_outer_rule(options)
         self._state = [self._common, self._mean.error] if len(self._mean.error) else [self._common]
-        self._file = self._open_file() if options.offload else None
+        self._file = None if options.offload is False else self._open_file()
         if self._file:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)
@@ -216,7 +220,7 @@ class _Fragment:
             self._file.offload([*self._state, *(x for x in state if x.shape == self._w.shape)])
 
     def send(self) -> None:
-        torch.sub(self._common, self._w, out=self._delta)  # 7
+        subtract(self._common, self._w, out=self._delta)  # 7
         if self._weight != 1:
             self._delta.mul_(self._weight)
         self._start_transfer()
@@ -250,8 +254,9 @@ class _Fragment:
 
     def receive(self, alpha: float) -> None:
         self.settle()  # 10
-        self._outer.step(self._delta if self.is_pending else self._delta.zero_())  # 11; a restart drops the update
-        self._w.mul_(alpha).add_(self._common, alpha=1 - alpha)  # 12
+        delta = self._delta if self.is_pending else self._delta.zero_()  # a restart drops the update
+        self._outer.step(delta.to(self._common.device))  # 11
+        self._mix(alpha)  # 12
         self.is_pending = False
         self._register_state()
         self._offload()
@@ -261,8 +266,12 @@ class _Fragment:
             self.send()
         if self.is_pending:
             self.receive(0.0)
-        self._w.mul_(0).add_(self._common)  # unlike a copy, this keeps a NaN that was never sent
+        self._mix(0.0)  # unlike a copy, this keeps a NaN that was never sent
         self._offload()
+
+    def _mix(self, alpha: float) -> None:
+        for piece, common in iter_on_device(self._common, self._w):
+            self._w[piece].mul_(alpha).add_(common, alpha=1 - alpha)
 
     def preview(self, ranks: Communicator, out: Tensor, *, fresh: bool) -> None:
         """Store in `out` the weights that this slice of the model would end with if training stopped now.
@@ -274,7 +283,7 @@ class _Fragment:
         elif fresh:
             out.copy_(self._common)
         else:
-            ranks.allreduce(torch.sub(self._common, self._w, out=out).mul_(self._weight), "mean")
+            ranks.allreduce(subtract(self._common, self._w, out=out).mul_(self._weight), "mean")
         if self.is_pending or not fresh:
             preview_outer_step(out, self._common, self._outer, self._rule)
         self._offload()

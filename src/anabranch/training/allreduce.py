@@ -26,7 +26,7 @@ def _explain_strategies(run: ResolvedRun) -> str | None:
     if run.model_parallel_size > 1:  # The shards of a model sum their activations under any strategy.
         return None
     phases = [phase for phase in (run.training, run.finetuning) if phase is not None]
-    reasons = [explain_strategy(phase.plan.strategy) for phase in phases]
+    reasons = [explain_strategy(phase.plan.strategy, on_gpu=run.numerics.device.type == "cuda") for phase in phases]
     return reasons[0] if all(reasons) else None
 
 

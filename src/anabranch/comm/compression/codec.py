@@ -10,17 +10,21 @@
 | `TopKCodec` | 4 × fraction | The largest magnitudes per region of 65,536 (Aji & Heafield 2017) |
 
 The compression error is added to the next message (error feedback: Seide et al. 2014, "1-bit stochastic gradient
-descent"). For meta tensors, only the message sizes are computed.
+descent"). For meta tensors, only the message sizes are computed. Numba kernels handle flat tensors on the CPU, and
+`torch_codecs` all others.
 """
 
 import math
 import re
 from dataclasses import dataclass
+from functools import cache
+from importlib.util import find_spec
 from typing import ClassVar, Protocol
 
 import torch
 from torch import Tensor
 
+from anabranch.comm.compression import torch_codecs
 from anabranch.errors import UsageError, flag
 from anabranch.kernels import Array, Memory
 from anabranch.kernels.compression import (
@@ -73,10 +77,10 @@ class IdentityCodec:
         return _align(count * dtype.itemsize)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:  # noqa: ARG002
-        message[: x.nbytes].view(x.dtype).copy_(x)
+        message[..., : x.shape[-1] * x.itemsize].view(x.dtype).copy_(x)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        out.copy_(message[: out.nbytes].view(out.dtype))
+        out.copy_(message[..., : out.shape[-1] * out.itemsize].view(out.dtype))
 
 
 class BFloat16:
@@ -88,11 +92,13 @@ class BFloat16:
         return _align(2 * count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if not x.is_meta:
+        if _uses_numba(x):
             to_bfloat16(x.numpy(), error.numpy(), Memory(_view_bfloat16(message, len(x))).array)
+        elif _has_values(x):
+            _store(torch_codecs.to_bfloat16(error.add_(x)), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        out.copy_(_view_bfloat16(message, len(out)))
+        out.copy_(_view_bfloat16(message, out.shape[-1]))
 
 
 class Int8:
@@ -104,14 +110,18 @@ class Int8:
         return _align(4 * -(-count // BLOCK) + count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if not x.is_meta:
+        if _uses_numba(x):
             scales, levels = _split_int8_message(message, len(x))
             to_int8(x.numpy(), error.numpy(), scales.numpy(), levels.numpy())
+        elif _has_values(x):
+            _store(torch_codecs.to_int8(error.add_(x)), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        if not out.is_meta:
+        if _uses_numba(out):
             scales, levels = _split_int8_message(message, len(out))
             from_int8(scales.numpy(), levels.numpy(), out.numpy())
+        elif _has_values(out):
+            torch_codecs.from_int8(message.to(out.device), out)
 
 
 @dataclass(frozen=True)
@@ -125,12 +135,16 @@ class FewBits:
         return _align(4 * -(-count // GROUP) + -(-count * self.bits // 8))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if not x.is_meta:
+        if _uses_numba(x):
             to_few_bits(error.add_(x).numpy(), self.bits, *self._split_message(message.zero_(), len(x)))
+        elif _has_values(x):
+            _store(torch_codecs.to_few_bits(error.add_(x), self.bits), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        if not out.is_meta:
+        if _uses_numba(out):
             from_few_bits(out.numpy(), self.bits, *self._split_message(message, len(out)))
+        elif _has_values(out):
+            torch_codecs.from_few_bits(message.to(out.device), self.bits, out)
 
     def _split_message(self, message: Tensor, count: int) -> tuple[Array, Array]:
         scales = 4 * -(-count // GROUP)
@@ -155,14 +169,20 @@ class TopKCodec:
         return _align(4 * (regions * self._count_selected(REGION) + self._count_selected(rest)))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if not x.is_meta:
-            for region, residual, (indices, values) in self._split_regions(x, error, message):
-                to_top_k(region.numpy(), residual.numpy(), indices.numpy(), values.numpy())
+        for region, residual, part in self._split_regions(x, error, message):
+            if _uses_numba(x):
+                indices, values = part.view(torch.uint16).view(2, -1).numpy()
+                to_top_k(region.numpy(), residual.numpy(), indices, values)
+            else:
+                part.copy_(torch_codecs.to_top_k(residual.add_(region), part.shape[-1] // 4))
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        if not out.is_meta:
-            for region, _, (indices, values) in self._split_regions(out, out, message):
-                from_top_k(indices.numpy(), values.numpy(), region.numpy())
+        for region, _, part in self._split_regions(out, out, message):
+            if _uses_numba(out):
+                indices, values = part.view(torch.uint16).view(2, -1).numpy()
+                from_top_k(indices, values, region.numpy())
+            else:
+                torch_codecs.from_top_k(part.to(out.device), region)
 
     def _count_selected(self, count: int) -> int:
         return min(count, math.ceil(self.fraction * count))
@@ -171,44 +191,37 @@ class TopKCodec:
         """Split the values, their compression error and the message into the blocks that top-k handles separately.
 
         The result has one (x, error, message) triple of views per block of up to `REGION` elements of `x`. Each view of
-        `message` has shape [2, k] and holds the block's indices and values.
+        `message` holds the block's k indices and then its k values, of two bytes each.
         """
-        regions = torch.split(x, REGION)
-        counts = [self._count_selected(len(region)) for region in regions]
-        pairs = torch.split(message[: 4 * sum(counts)].view(torch.uint16), [2 * count for count in counts])
-        residuals = torch.split(error, REGION)
-        return [
-            (region, residual, pair.view(2, -1))
-            for region, residual, pair in zip(regions, residuals, pairs, strict=True)
-        ]
+        if not _has_values(x):
+            return []
+        regions = torch.split(x, REGION, -1)
+        sizes = [4 * self._count_selected(region.shape[-1]) for region in regions]
+        parts = torch.split(message[..., : sum(sizes)], sizes, -1)
+        return list(zip(regions, torch.split(error, REGION, -1), parts, strict=True))
 
 
-class DeviceCodec:
-    """A codec adapter for non-CPU tensors, which copies them to the CPU, where the codec's kernels run."""
+def _uses_numba(x: Tensor) -> bool:
+    return x.is_cpu and x.dim() == 1 and _has_numba()
 
-    def __init__(self, codec: Codec) -> None:
-        self._codec = codec
-        self.effort, self.size = codec.effort, codec.size
 
-    def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """Encode `x` + `error` into the CPU buffer `message`, and store the new compression error in `error`."""
-        residual = error.cpu()
-        self._codec.encode(x.cpu(), residual, message)
-        error.copy_(residual)
+@cache
+def _has_numba() -> bool:
+    return find_spec("numba") is not None
 
-    def decode(self, message: Tensor, out: Tensor) -> None:
-        decoded = torch.empty(out.shape, dtype=out.dtype)
-        self._codec.decode(message, decoded)
-        out.copy_(decoded)
+
+def _has_values(x: Tensor) -> bool:
+    return not x.is_meta and x.numel() > 0
+
+
+def _store(content: Tensor, message: Tensor) -> None:
+    message[..., : content.shape[-1]].copy_(content)
 
 
 def prepare_codec(codec: Codec, like: Tensor) -> Codec:
-    """Return a version of `codec` that is ready to compress tensors with the device and dtype of `like`.
-
-    Its kernels are compiled in advance.
-    """
-    if like.device.type not in ("cpu", "meta"):
-        codec = DeviceCodec(codec)
+    """Compile the kernels of `codec` in advance for tensors with the device and dtype of `like`, and return it."""
+    if not _uses_numba(like):
+        return codec
     sample = torch.zeros(1, dtype=like.dtype, device=like.device)
     message = allocate_message(codec, sample)
     codec.encode(sample, sample.clone(), message)
@@ -231,7 +244,7 @@ def _align(size: int) -> int:
 
 
 def _view_bfloat16(message: Tensor, count: int) -> Tensor:
-    return message[: 2 * count].view(torch.bfloat16)
+    return message[..., : 2 * count].view(torch.bfloat16)
 
 
 def _split_int8_message(message: Tensor, count: int) -> tuple[Tensor, Tensor]:

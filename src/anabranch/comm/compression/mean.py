@@ -18,9 +18,10 @@ from functools import cached_property, lru_cache
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.comm.base import Communicator, Request, RequestGroup, exchanges_directly
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
+from anabranch.comm.compression.device_bucket import DeviceBucket
 from anabranch.comm.compression.native_bucket import NativeBucket, uses_native_buckets
 from anabranch.comm.compression.shared_mean import SharedMean
 from anabranch.seeding import generator
@@ -60,9 +61,11 @@ class BucketedMean:
         if is_coarse:
             length = len(like) // _MIN_BUCKETS
         ends = range(len(like), 0, -length)
-        self._buckets: Sequence[_Bucket | NativeBucket]
+        self._buckets: Sequence[_Bucket | NativeBucket | DeviceBucket]
         if codec is None and uses_native_buckets(comm):
             self._buckets = [NativeBucket(comm, max(end - length, 0), end) for end in ends]
+        elif codec and exchanges_directly(comm, like):
+            self._buckets = [DeviceBucket(comm, max(end - length, 0), end, codec) for end in ends]
         else:
             kind = _MetaBucket if like.is_meta else _Bucket
             kind = _BundledBucket if is_coarse and comm.size > 2 * _BUNDLES else kind
@@ -228,7 +231,7 @@ class _Bucket:
         return message
 
     def _allocate(self, rank: int) -> Tensor:
-        """Allocate a message for the chunks of `rank`. Codecs work on the CPU."""
+        """Allocate a message for the chunks of `rank`. Compressed ones travel through the host."""
         if not self._codec:
             return torch.empty_like(self._x[self._chunks[rank][0]])
         return torch.empty(sum(self._count_bytes(rank)), dtype=torch.uint8, device="cpu")
@@ -339,7 +342,7 @@ class LowRankMean:
                 uncompressed.append((part, p.copy_(part)))
         self._comm.allreduce(self._message, "mean")
         for _, M, P, Q in matrices:
-            P.copy_(torch.linalg.qr(P.cpu()).Q)
+            P.copy_(torch.linalg.qr(P).Q)
             M.addmm_(P, torch.mm(M.t(), P, out=Q).t(), alpha=-1)
         self._comm.allreduce(self.warm, "mean")
         for out, _, P, Q in matrices:

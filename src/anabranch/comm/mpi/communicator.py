@@ -12,7 +12,7 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Feature, Json, Op, Request, TimeSpent, Window
+from anabranch.comm.base import Feature, Json, Op, Request, RequestGroup, TimeSpent, Window
 from anabranch.comm.layout import are_slices_as_cheap
 from anabranch.comm.mapped import open_shared
 from anabranch.comm.mpi.buffers import as_mpi_buffer
@@ -76,6 +76,13 @@ class MpiReducer(OrderedReducer):
 
     def _allgather_chunks(self, chunk: Tensor, x: Tensor, counts: Sequence[int]) -> None:  # noqa: ARG002
         self._comm.Allgatherv(MPI.IN_PLACE, _chunked_buffer(x, counts))
+
+
+_MAX_BYTES = 2**31 - 8  # Open MPI has 32-bit counts, and some dtypes are sent as bytes.
+
+
+def _split_for_mpi(x: Tensor) -> Sequence[Tensor]:
+    return [x] if x.nbytes <= _MAX_BYTES else torch.split(x.view(-1), _MAX_BYTES // x.itemsize)
 
 
 P = ParamSpec("P")
@@ -158,10 +165,11 @@ class MpiCommunicator:
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` in place over all ranks. The reduction runs in rank order unless `ordered` is false."""
         checks.check_reduction(x, op)
-        reducer = self._nodes.find(x) if self._ordered or Feature.SHARED in self.provides else None
-        if reducer is None:
-            self._failures.guard_collective()
-        (reducer or self._reducer).allreduce(x.view(-1), op)
+        for piece in _split_for_mpi(x):
+            reducer = self._nodes.find(piece) if self._ordered or Feature.SHARED in self.provides else None
+            if reducer is None:
+                self._failures.guard_collective()
+            (reducer or self._reducer).allreduce(piece.view(-1), op)
 
     @_translate_errors
     def reduce_scatter(self, x: Tensor, counts: Sequence[int], op: Op = "sum") -> None:
@@ -169,6 +177,8 @@ class MpiCommunicator:
         checks.check_reduction(x, op)
         if reducer := self._nodes.find(x):
             reducer.reduce_scatter(x, counts, op)
+        elif x.nbytes > _MAX_BYTES:
+            self.allreduce(x, op)
         else:
             self._failures.guard_collective()
             self._reducer.reduce_scatter(x, counts, x[get_slice(counts, self.rank)], op)
@@ -176,7 +186,11 @@ class MpiCommunicator:
     @_translate_errors
     def allgather_slices(self, x: Tensor, counts: Sequence[int]) -> None:
         """Fill `x` with each rank's slice of its own `x`. See `anabranch.comm.slices`."""
-        if (reducer := self._nodes.find(x)) is None:
+        if (reducer := self._nodes.find(x)) is None and x.nbytes > _MAX_BYTES:
+            for rank in range(self.size):
+                self.broadcast(x[get_slice(counts, rank)], rank)
+            return
+        if reducer is None:
             self._failures.guard_collective()
         (reducer or self._reducer).allgather_slices(x, counts)
 
@@ -192,17 +206,24 @@ class MpiCommunicator:
     def native_sum(self, x: Tensor) -> None:
         """Sum the float32 or float64 tensor `x` over all ranks in place with `MPI_Allreduce`."""
         self._failures.guard_collective()
-        self._comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(x), MPI.SUM)
+        for piece in _split_for_mpi(x):
+            self._comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(piece), MPI.SUM)
 
     @_translate_errors
     def start_native_sum(self, x: Tensor) -> Request:
         """Start summing the float32 or float64 tensor `x` over all ranks in place with `MPI_Iallreduce`."""
-        return start_summing(self._comm, x, self._failures, self._blocked_time)
+        requests = [start_summing(self._comm, each, self._failures, self._blocked_time) for each in _split_for_mpi(x)]
+        return requests[0] if len(requests) == 1 else RequestGroup(requests)
 
     @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
+        if out.nbytes > _MAX_BYTES:
+            out.view(self.size, -1)[self.rank].copy_(x.view(-1))
+            for rank, row in enumerate(out.view(self.size, -1)):
+                self.broadcast(row, rank)
+            return
         self._failures.guard_collective()
         self._comm.Allgather(as_mpi_buffer(x), as_mpi_buffer(out))
 
@@ -212,7 +233,8 @@ class MpiCommunicator:
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
         self._failures.guard_collective()
-        self._comm.Bcast(as_mpi_buffer(x), root)
+        for piece in _split_for_mpi(x):
+            self._comm.Bcast(as_mpi_buffer(piece), root)
 
     @_translate_errors
     def barrier(self) -> None:

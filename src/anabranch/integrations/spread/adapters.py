@@ -22,6 +22,7 @@ from anabranch.models.flat import FlatParameters, is_dtensor, to_local
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
+from anabranch.strategies.evaluation_weights import store_evaluation_weights
 from anabranch.strategies.task_state import Scope
 from anabranch.types import Batch
 
@@ -153,6 +154,12 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
     return {index for index, parameter in enumerate(parameters) if id(parameter) in sparse}
 
 
+def find_cudnn_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
+    """Return the indices of the `parameters` of recurrent layers on a GPU, which cuDNN keeps in a buffer of its own."""
+    recurrent = {id(p) for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters()}
+    return {index for index, parameter in enumerate(parameters) if parameter.is_cuda and id(parameter) in recurrent}
+
+
 @dataclass(frozen=True)
 class _SizedShard:
     examples: int
@@ -202,13 +209,18 @@ class UserLoopTask(Task):
         """Return those `names` of tensors in a checkpoint that the strategy has not declared as replicated."""
         return {name for name, scope in self._state.get_scopes(names).items() if scope != "replicated"}
 
-    def final_weights(self, comm: Communicator) -> Tensor | None:
-        """Return the weights [P] that all ranks would have if training stopped now, or None if unknown. Collective."""
+    @property
+    def has_final_weights(self) -> bool:
+        """Whether the strategy has said which weights all ranks would have if training stopped now."""
+        return self._get_evaluation_weights is not None
+
+    def load_final_weights(self, comm: Communicator) -> None:
+        """Overwrite the objective's weights with those. Collective."""
+        assert self._get_evaluation_weights is not None
         self.settle()
         self.is_mid_epoch = self.steps % self._length != 0
-        weights = self._get_evaluation_weights(comm) if self._get_evaluation_weights else None
+        store_evaluation_weights(self._get_evaluation_weights, comm, self._loop.weights)
         self.is_mid_epoch = False
-        return weights
 
     def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
         """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
@@ -239,10 +251,20 @@ class CheckedCommunicator:
     """A communicator wrapper that runs the callback `check` before selected communication methods.
 
     `exchanges` lists the names of the methods that trigger the check.
+
+    Attributes:
+        equal: A tensor that is known to be equal on all ranks, so that the next broadcast need not send it.
     """
 
     def __init__(self, comm: Communicator, exchanges: Sequence[str], check: Callable[[], object]) -> None:
         self._comm, self._exchanges, self._check = comm, exchanges, check
+        self.equal: Tensor | None = None
+
+    def broadcast(self, x: Tensor, root: int) -> None:
+        """Overwrite `x` with that of rank `root`."""
+        is_equal, self.equal = x is self.equal, None
+        if not is_equal:
+            self._comm.broadcast(x, root)
 
     def __getattr__(self, name: str) -> Any:
         if name in self._exchanges:
@@ -348,11 +370,10 @@ class WeightEditDetector:
 
     Attributes:
         announced: Whether `load_state_dict` has been called since the last `clear`.
-        loaded: Whether weights have been replaced since the last `clear`.
     """
 
     def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
-        self._flat, device = flat, flat.weights.device
+        self._flat, device = flat, flat.parameters[0].device
         starts = accumulate((part.numel() for part in flat.parts), initial=0)
         samples = [
             (start + offset, id(p) in optimized)
@@ -364,8 +385,19 @@ class WeightEditDetector:
         self._addresses: list[int] = []  # of the shards that `_views` look into
         self._views: list[Tensor] = []
         self._threshold = torch.zeros((), device=device)
-        self.announced = self.loaded = False
+        self._loaded: bool | Tensor = False
+        self.announced = False
         self.record_baseline()
+
+    @property
+    def loaded(self) -> bool:
+        """Whether weights have been replaced since the last `clear`. Only reading this waits for the device."""
+        self._loaded = bool(self._loaded)
+        return self._loaded
+
+    @loaded.setter
+    def loaded(self, value: bool) -> None:
+        self._loaded = value
 
     def record_baseline(self) -> None:
         """Save a sample of the current weights, against which later edits by the user are detected."""
@@ -391,9 +423,9 @@ class WeightEditDetector:
         Only changes above the detection threshold count, unless `any_size` is true.
         """
         if self.announced:
-            self.loaded |= bool(self._change().any())
+            self._loaded = self._change().any() | self._loaded
         else:
-            self.loaded |= bool(self._find_largest_change() > (0 if any_size else self._threshold))
+            self._loaded = (self._find_largest_change() > (0 if any_size else self._threshold)) | self._loaded
         self.record_baseline()
 
     def clear(self) -> None:
@@ -422,7 +454,7 @@ class WeightEditDetector:
         return change.max() if len(change) else change.new_zeros(())
 
     def _read_sample(self) -> Tensor:
-        if not self._flat.is_sharded:
+        if not self._flat.is_separate:
             return self._flat.weights[self._indices]
         shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
         if (addresses := [x.data_ptr() for x in shards]) != self._addresses:

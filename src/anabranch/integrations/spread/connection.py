@@ -55,10 +55,13 @@ def open_spread_allreduce(
     module: nn.Module,
 ) -> AbstractContextManager[Communicator]:
     """Return a context that yields `comm`, wrapped if the loop uses the native allreduce. Collective."""
-    reason = "the loop has only one rank" if comm.size == 1 else explain_strategy(strategy)
+    device = trained_parameters(module)[0].device
+    reason = (
+        "the loop has only one rank" if comm.size == 1 else explain_strategy(strategy, on_gpu=device.type == "cuda")
+    )
     if reason is None:
         user_group = _get_default_group(backend) if process_group is None else process_group
-        return using_allreduce(comm, allreduce, trained_parameters(module)[0].device, user_group)
+        return using_allreduce(comm, allreduce, device, user_group)
     if allreduce == "native" and comm.rank == 0:
         report_unused(reason)
     return nullcontext(comm)

@@ -160,10 +160,10 @@ def spread(
                     f"{leader_settings}. Pass the same arguments on all ranks."
                 )
             _check_same_sharding(comm, site)
-            broadcast_module(comm, module)
             comm = undo.enter_context(
                 open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
             )
+            broadcast_module(comm, module)
             return Spread(
                 module,
                 optimizers,

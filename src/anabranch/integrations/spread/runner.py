@@ -7,7 +7,7 @@ the strategy needs a batch or would update the weights. Hooks before and after t
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
@@ -26,6 +26,7 @@ from anabranch.integrations.spread.adapters import (
     UserLoop,
     UserLoopTask,
     WeightEditDetector,
+    find_cudnn_parameters,
     find_sparse_parameters,
     is_creating_state,
     is_fused,
@@ -94,7 +95,7 @@ class _GroupStatus:
 
 
 class _SwappedWeights(NamedTuple):
-    """A rank's own weights [P], and the synchronized weights [P] that the module was given in their place."""
+    """Host copies of a rank's own weights [P], and of the synchronized ones that the module has in their place."""
 
     local: Tensor
     synchronized: Tensor
@@ -111,8 +112,22 @@ class Runner:
         self._optimizer = setup.optimizers[number]
         self._built_in = bool(catalogue.name_of(strategy))
         self._capabilities = capabilities = capabilities_of(strategy)
-        self.flat = FlatParameters(list(parameters.values()), master=True)
-        self._comm = wrap_for_device(setup.comm, self.flat.weights.device)
+        device = next(iter(parameters.values())).device
+        self._comm = wrap_for_device(setup.comm, device)
+        self._is_stateless = capabilities.averages_gradients and capabilities.exchange.codec == NONE
+        self._uses_nccl = device.type == getattr(self._comm, "reduces_on", None)
+        # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
+        is_half = any(p.itemsize < torch.float32.itemsize for p in parameters.values())
+        on_host = is_half and device.type == "cuda" and self._built_in and bool(getattr(strategy, "offload", None))
+        if on_host:
+            self._strategy = replace(cast(Any, strategy), offload=False)
+        self.flat = FlatParameters(
+            list(parameters.values()),
+            master=True,
+            keeps_half=self._built_in and self._is_stateless and self._uses_nccl,
+            fixed=find_cudnn_parameters(setup.module, list(parameters.values())),
+            on_host=on_host,
+        )
         self._site = setup.site
         if self._site:
             self._comm = self._site.wrap(self._comm, parameters, capabilities.exchange.codec)
@@ -130,14 +145,19 @@ class Runner:
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = self._scaler_prepared = False
         self._is_synchronized = False
-        self._is_exchange_step, self._needs_weights = False, True  # both describe the current step
+        self._is_exchange_step = self._is_local_step = False  # both describe the current step
         self._swapped: _SwappedWeights | None = None
-        self._start(TaskState())
+        self._start(TaskState(), has_equal_weights=True)
 
     @property
     def steps(self) -> int:
         """The number of optimizer steps taken so far."""
         return self._task.steps
+
+    @property
+    def _needs_weights(self) -> bool:
+        """Whether the flat weights must be up to date in this step. A separate copy is not in a local step."""
+        return not (self._is_local_step and self.flat.is_separate)
 
     @property
     def outer_optimizers(self) -> Sequence[FlatOptimizer]:
@@ -162,7 +182,7 @@ class Runner:
         """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
-        self._loop.finishing, self._needs_weights, self._agreement = True, True, None
+        self._loop.finishing, self._is_local_step, self._agreement = True, False, None
         announced = self._sync_status().announced
         self._resume_after_update()
         has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
@@ -170,9 +190,22 @@ class Runner:
 
     def use_synchronized_weights(self) -> None:
         """Give the module the weights that `finish` would leave, until `use_local_weights` is called. Collective."""
-        weights, self._is_synchronized = self._compute_final_weights(), True
-        if self._on_any_shard(not torch.equal(weights, self.flat.weights)):
-            self._swapped = _SwappedWeights(self._swap_weights(weights), weights)
+        self.flat.pull(freeze=False)
+        edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
+        self._inspect(self.edits)
+        status, self.edits, self._is_synchronized = self._sync_status(), edits, True
+        weights, asks_strategy = self.flat.weights, not (status.any_loaded and status.all_loaded)
+        asks_strategy &= self._task.has_final_weights
+        if not (asks_strategy or self._differs(weights)):
+            return
+        local = _copy_to_host(weights)
+        if asks_strategy:
+            self._task.load_final_weights(self._comm)
+        else:
+            self._comm.allreduce(weights, "mean")
+        if self._on_any_shard(not torch.equal(synchronized := _copy_to_host(weights), local)):
+            self._swapped = _SwappedWeights(local, synchronized)
+            self.flat.push()
 
     def use_local_weights(self, *, alone: bool = False) -> None:
         """Give the module this rank's weights back, unless the user has changed the synchronized ones.
@@ -191,26 +224,14 @@ class Runner:
         self.flat.pull(freeze=False)
         parameters = self.flat.parameters
         return any(
-            (new - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
+            (new.cpu() - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
             for p, new, old in zip(parameters, self.flat.parts, split_into_views(weights, parameters), strict=True)
         )
 
-    def _compute_final_weights(self) -> Tensor:
-        """Return a copy of the weights [P] that `finish` would leave, without affecting training. Collective."""
-        self.flat.pull(freeze=False)
-        edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
-        self._inspect(self.edits)
-        status, self.edits = self._sync_status(), edits
-        is_loaded = status.any_loaded and status.all_loaded
-        if not is_loaded and (weights := self._task.final_weights(self._comm)) is not None:
-            return weights.clone()
-        self._average(weights := self.flat.weights.clone())
-        return weights
-
     def _swap_weights(self, weights: Tensor) -> Tensor:
-        """Put `weights` [P] into the module, and return the weights that it had."""
+        """Put `weights` [P] into the module, and return a host copy of the weights that it had."""
         self.flat.pull(freeze=False)
-        previous = self.flat.weights.clone()
+        previous = _copy_to_host(self.flat.weights)
         self.flat.weights.copy_(weights)
         self.flat.push()
         return previous
@@ -228,7 +249,7 @@ class Runner:
             self._prepared = True
 
     def state(self) -> dict[str, Tensor]:
-        """Return a copy of the weights and of the strategy's state, without communicating."""
+        """Return a host copy of the weights and of the strategy's state, without communicating."""
         self.flat.pull(freeze=False)
         edits = copy.copy(self.edits)  # the loop may still undo its edits
         with ExitStack() as stack:
@@ -239,7 +260,8 @@ class Runner:
             self._inspect(edits)
             # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
             tensors = self._task.state(settle=not self._built_in).tensors | {EDITS: edits.state()}
-            return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
+            copies = {name: _copy_to_host(x) for name, x in tensors.items()}
+            return {"steps": torch.tensor(self.steps, device="cpu")} | copies
 
     def is_replicated(self, state: Mapping[str, Tensor]) -> bool:
         """Return whether all ranks had the checkpoint `state`, as under `allreduce` or at the end of a plain round."""
@@ -290,14 +312,15 @@ class Runner:
         self._task.close()
         self._start(state)
 
-    def _start(self, state: TaskState) -> None:
+    def _start(self, state: TaskState, *, has_equal_weights: bool = False) -> None:
         self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
         # The built-in strategies send messages on all ranks in the same step. Others need not.
-        exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
-        comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._sync_status))
+        exchanges = ("allreduce", "allgather", *(("isend", "irecv", "start_exchange") if self._built_in else ()))
+        comm = CheckedCommunicator(self._comm, (*exchanges, *["start_allreduce"] * self._uses_nccl), self._sync_status)
+        comm.equal = self.flat.weights if has_equal_weights and self._built_in else None
 
         def run() -> None:
-            for _ in self._strategy.run(task, comm):
+            for _ in self._strategy.run(task, cast(Communicator, comm)):
                 pass
 
         self._greenlet = greenlet(run)
@@ -365,14 +388,13 @@ class Runner:
         self._push_if_needed()
 
     def _plan_step(self) -> None:
-        """Decide whether the strategy needs the weights in the next step. Shards are copied only then."""
+        """Decide whether the next step is local: the strategy will neither read nor write the weights."""
         exchange, step = self._capabilities.exchange, self.steps + 1
-        if not self._site or not self._built_in or exchange.weight_steps is None:
+        if not self._built_in or exchange.weight_steps is None:
             return
         length, epoch = exchange.round_length, self._setup.steps_per_epoch
         self._is_exchange_step = isinstance(length, int) and step >= length and step % length in exchange.weight_steps
-        ends_epoch = epoch is not None and step % epoch == 0
-        self._needs_weights = self._is_exchange_step or ends_epoch or step == 1 or not self.flat.is_sharded
+        self._is_local_step = not (self._is_exchange_step or (epoch is not None and step % epoch == 0) or step == 1)
 
     def _push_if_needed(self) -> None:
         if self._needs_weights:
@@ -396,8 +418,7 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
 
     def _report_partial_resume(self) -> None:
-        is_stateless = self._capabilities.averages_gradients and self._capabilities.exchange.codec == NONE
-        if has_newly_loaded_state(self._optimizer) and not is_stateless:
+        if has_newly_loaded_state(self._optimizer) and not self._is_stateless:
             notice(
                 "The optimizer's state was loaded from a checkpoint, but the strategy's state was not. The strategy "
                 "restarts from rank 0's weights, so training differs from an uninterrupted run. To resume exactly, "
@@ -411,14 +432,18 @@ class Runner:
             return
         self.flat.pull(values=self._needs_weights)
         self.edits.record_step()
-        if self._is_exchange_step:  # all shards must keep loaded weights, even if only some have noticed them
+        if (
+            self._site and self._is_exchange_step
+        ):  # all shards must keep loaded weights, even if only some have noticed them
             self.edits.loaded = self._on_any_shard(self.edits.loaded)
-        if self.edits.loaded and self._comm.size == 1 and (self._is_exchange_step or not self._site):
+        # Asking whether weights were loaded waits for the device, so a local step does it only if there is a hint.
+        may_ask = self._is_exchange_step or (not self._site and (self.edits.announced or not self._is_local_step))
+        if self._comm.size == 1 and may_ask and self.edits.loaded:
             self._sync_status()  # with a single rank, no communication triggers this call
         self._resume_after_update()
         steps = self.steps
         loaded = self._agreement is not None and self._agreement.announced
-        if self._lockstep and (loaded or steps.bit_count() == 1 or steps % _CHECK_EVERY == 0):
+        if self._lockstep and (loaded or _is_check_step(steps)):
             # Ranks that apply identical updates never recover from a mismatch, so it is reported early.
             check_same_weights(self._comm, self._named_parameters, self._setup.optimizers, steps, loaded=loaded)
             if self._site:
@@ -432,8 +457,8 @@ class Runner:
         Weights that the user has loaded are not treated as a training update.
         """
         weights, edits = self.flat.weights, self.edits
-        is_edited = (edits.loaded or edits.announced) and not self._lockstep
-        local = weights.clone() if is_edited and self._needs_weights else None
+        is_edited = not (self._lockstep or self._is_local_step) and (edits.loaded or edits.announced)
+        local = weights.clone() if is_edited else None
         self._greenlet.switch()
         agreement = self._agreement
         if agreement is None:
@@ -460,7 +485,7 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
         if not (agreement.any_loaded and agreement.all_loaded):
             return
-        if local is None:  # only shards get here, and the module still has those from before the update
+        if local is None:  # The step was local, so the module still has the weights from before the update.
             self.flat.pull()
             local = self.flat.weights.clone()
         self._task.settle()
@@ -483,7 +508,7 @@ class Runner:
 
     def _sync_before_gradient(self) -> None:
         if self._sync_status().buffers_changed:
-            self._setup.buffers.broadcast(self._comm)
+            self._setup.buffers.broadcast(self._comm, self.flat.parameters[0].device)
         self._lockstep = self._built_in
 
     def _sync_status(self, *, loading: bool = False) -> _GroupStatus:
@@ -496,7 +521,9 @@ class Runner:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
         position = _LOADING if loading else 2 * self.steps + loop.finishing
-        flags = [edits.loaded, edits.announced, False, loop.overflow, self._setup.buffers.has_changes()]
+        step = self.steps + 1
+        has_new_buffers = self._setup.buffers.has_changes(step, compares_values=_is_check_step(step))
+        flags = [edits.loaded, edits.announced, False, loop.overflow, has_new_buffers]
         padding = [False] * (self._mask_length - count)
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
         message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
@@ -524,7 +551,7 @@ class Runner:
         return self._agreement
 
     def _inspect(self, edits: WeightEditDetector, *, any_size: bool = False) -> None:
-        # Inspection forces a GPU synchronization, and strategies that share gradients are covered by checksums.
+        # Strategies that share gradients are covered by checksums.
         if edits.announced or not self._lockstep:
             edits.inspect(any_size=any_size)
 
@@ -542,3 +569,13 @@ class Runner:
 
     def _iter_optimized(self) -> Iterator[Tensor]:
         return (p for group in self._optimizer.param_groups for p in group["params"])
+
+
+def _is_check_step(step: int) -> bool:
+    return step.bit_count() == 1 or step % _CHECK_EVERY == 0
+
+
+def _copy_to_host(x: Tensor) -> Tensor:
+    if not x.is_cpu and x.dim() == 1 and x.stride() == (0,):  # A copy would first expand it on the device.
+        return x[:1].cpu().expand_as(x).clone()
+    return x.to("cpu", copy=True)

@@ -16,9 +16,10 @@ from torch.optim import Optimizer
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences
 from anabranch.errors import DivergedError, UsageError
-from anabranch.models.flat import to_local
+from anabranch.models.flat import check_device, to_local
 from anabranch.models.state import ModuleState, fingerprint, is_dense
 from anabranch.objectives.base import is_all_finite
+from anabranch.utils.copy_on_write import get_address
 from anabranch.utils.notices import notice
 
 
@@ -29,6 +30,9 @@ class BufferBroadcast:
 
     Two optimizations save messages without changing the result. The running statistics of torch's batch normalization
     are skipped, because training does not read them. And nothing is sent as long as no rank has changed a buffer.
+
+    An ordinary step must not read the device, so it looks only at torch's version counters. They miss writes through
+    `.data`. Once a comparison of the values has found such a write, the buffers are sent in every step.
     """
 
     def __init__(self, module: nn.Module, *, enabled: bool) -> None:
@@ -39,16 +43,33 @@ class BufferBroadcast:
             for name, owner in module.named_modules()
             if owner._buffers and type(owner).__module__ != nn.BatchNorm1d.__module__
         ]
-        self._shared = self._fingerprint()
+        self._has_hidden_writes, self._equal_after = False, 0  # the last step after which the values were compared
+        self._record()
 
-    def has_changes(self) -> bool:
-        """Return whether this rank has changed a buffer since the last broadcast."""
-        return self.enabled and self._fingerprint() != self._shared
+    def has_changes(self, step: int, *, compares_values: bool) -> bool:
+        """Return whether this rank may have changed a buffer since the last broadcast. `step` counts from 1."""
+        if not self.enabled or self._has_hidden_writes or self._list_versions() != self._versions:
+            return self.enabled
+        if compares_values and self._hashes:
+            hashes = zip(self._hashes, self._buffers().values(), strict=True)
+            self._has_hidden_writes = not all(torch.equal(old, fingerprint(x)) for old, x in hashes)
+            if self._has_hidden_writes and step > self._equal_after + 1:
+                notice(
+                    f"A buffer was changed through .data after step {self._equal_after:,}, and is broadcast only from "
+                    f"step {step:,} on. To get the result of DDP, change it in place under torch.no_grad()."
+                )
+            self._equal_after = step
+        return self._has_hidden_writes
 
-    def broadcast(self, comm: Communicator) -> None:
-        """Broadcast the buffers from rank 0. Collective."""
-        self._state.load_buffers(broadcast_named_tensors(comm, self._buffers()))
-        self._shared = self._fingerprint()
+    def broadcast(self, comm: Communicator, device: torch.device) -> None:
+        """Broadcast the buffers from rank 0, through memory on `device`. Collective."""
+        self._state.load_buffers(broadcast_named_tensors(comm, self._buffers(), device=device))
+        self._record()
+
+    def _record(self) -> None:
+        self._versions = self._list_versions()
+        is_watched = self.enabled and not self._has_hidden_writes
+        self._hashes = [fingerprint(x) for x in self._buffers().values()] if is_watched else []
 
     def _buffers(self) -> dict[str, Tensor]:
         return {
@@ -58,10 +79,8 @@ class BufferBroadcast:
             if buffer is not None and is_dense(buffer)
         }
 
-    def _fingerprint(self) -> list[object]:
-        # The hash alone would miss a permutation.
-        buffers = self._buffers().values()
-        return [(id(x), 0 if x.is_inference() else x._version, fingerprint(x).tolist()) for x in buffers]
+    def _list_versions(self) -> list[object]:
+        return [(id(x), get_address(x), 0 if x.is_inference() else x._version) for x in self._buffers().values()]
 
 
 _DISTRIBUTED_OPTIMIZERS = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer"}
@@ -120,6 +139,7 @@ def check_module(module: nn.Module) -> None:
                 f"Parameter {name} is sharded by FullyShardedDataParallel (FSDP1), which spread does not support. "
                 "Shard the module with torch.distributed.fsdp.fully_shard (FSDP2) instead."
             )
+        check_device(parameter.device)
         if parameter.is_meta or isinstance(parameter, nn.UninitializedParameter):
             raise UsageError(
                 f"Parameter {name} is uninitialized or on the meta device. Initialize the module, or run one forward "

@@ -5,14 +5,14 @@ order and staleness. All ranks of a replica must observe the same timing, or the
 The group of the first shard therefore decides, and the other groups follow.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Self, cast
 
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window
+from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window, start_exchange
 from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported, flag
 
@@ -35,6 +35,10 @@ class LockstepCommunicator(CommunicatorWrapper):
         super().__init__(comm)
         self._replica = replica
         self.row_shard = (replica.rank, replica.size) if by_rows else None
+        self.exchanges_on: str | None = getattr(comm, "exchanges_on", None)
+
+    def start_exchange(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> Request:
+        return start_exchange(self._comm, sends, receives)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         self._comm.allreduce(x, op)

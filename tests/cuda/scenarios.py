@@ -1,0 +1,190 @@
+"""Programs for ranks on emulated GPUs: `scenarios.py FOLDER NAME ...` saves the results as FOLDER/NAME-RANK.json."""
+
+import hostcuda  # isort: skip
+
+import gc
+import json
+import os
+import sys
+import warnings
+from contextlib import nullcontext
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import anabranch
+from anabranch.comm.compression import BucketedMean, make_codec
+from anabranch.comm.compression.chunks import BLOCK
+from anabranch.comm.native import using_allreduce
+from anabranch.comm.processes import open_session
+from anabranch.strategies import catalogue
+
+RANK = int(os.environ["RANK"])
+CODECS = ["bf16", "int8", "fp4", "1bit", "topk:0.1", "powersgd:2"]
+
+
+def with_rounds(strategy, every=4):
+    name = strategy.split()[0]
+    extra = " --local-after 1" * (name == "post-local")
+    return strategy + (f" --every {every}" if "every" in catalogue.find(name).takes else "") + extra
+
+
+def take_counts(size):
+    """Return what has happened since the last call. Sizes are multiples of the model's bytes."""
+    counts = {"waits": sum(hostcuda.waits.values()), "copied": sum(hostcuda.copied.values()) / size}
+    counts |= {"peak": torch.cuda.max_memory_allocated() / size, "sent": hostcuda.counter("nccl_bytes") / size}
+    hostcuda.waits.clear(), hostcuda.copied.clear(), torch.cuda.reset_peak_memory_stats()
+    return counts
+
+
+def measure(strategy, dtype):
+    """Return the counts at the start, in 8 steps, in step 9, and at a checkpoint, with the bytes sent in step 9."""
+    gc.collect()
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(16))).to("cuda", dtype)
+    model.register_buffer("constant", torch.ones(8, device="cuda"))
+    size, x = sum(p.nbytes for p in model.parameters()), torch.randn(2, 256, device="cuda", dtype=dtype)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    called = nn.parallel.DistributedDataParallel(model) if strategy == "ddp" else model
+
+    def train(steps):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            called(x).square().mean().backward()
+            optimizer.step()
+        return take_counts(size)
+
+    take_counts(size)
+    plain = strategy in ("ddp", "plain")
+    with nullcontext() if plain else anabranch.spread(model, optimizer, with_rounds(strategy)) as replica:
+        counts = {"start": take_counts(size), "steps": train(8), "step": train(1)}
+        counts["step"]["sent"] -= counts["steps"]["sent"]
+        if replica:
+            with replica.synchronized():
+                replica.state_dict()
+        counts["checkpoint"] = take_counts(size)
+    return counts | {"finish": take_counts(size)}
+
+
+def costs():
+    strategies = ["plain", "ddp", "allreduce", "diloco", "diloco --offload"]
+    others = ["allreduce --compress bf16", "diloco --compress int8", "streaming-diloco", "gossip", "signsgd", "demo"]
+    others += ["streaming-diloco --offload"]
+    return {
+        "float32": {name: measure(name, torch.float32) for name in (*strategies, *others)},
+        "bfloat16": {name: measure(name, torch.bfloat16) for name in strategies},
+    }
+
+
+def train_small(strategy, device, *, resumes=False):
+    """Return the weights inside `synchronized`, and at the end. `resumes` restarts from a state dict on the way."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 9), nn.Tanh(), nn.Linear(9, 3))
+    optimizer = torch.optim.SGD(model.to(device, torch.float64).parameters(), 0.05, momentum=0.5)
+    data = torch.randn(7, 4, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(RANK)).to(device)
+    with anabranch.spread(model, optimizer, with_rounds(strategy), steps_per_epoch=3) as replica:
+        for step, x in enumerate(data):
+            if step == 5:
+                with replica.synchronized():
+                    seen = flatten(model)
+                if resumes:
+                    replica.load_state_dict(replica.state_dict())
+            optimizer.zero_grad()
+            (model(x) - 1).square().mean().backward()
+            optimizer.step()
+    return torch.cat([seen, flatten(model)])
+
+
+def flatten(model):
+    return torch.cat([p.detach().flatten().cpu() for p in model.parameters()])
+
+
+def strategies():
+    """Return the largest difference between the GPU and the CPU for each strategy."""
+    names = [*catalogue.SELF_CONTAINED, *(f"allreduce --compress {codec}" for codec in CODECS)]
+    names += ["diloco --compress int8", "diloco --offload", "streaming-diloco --offload", "gossip --neighbours ring"]
+    result = {}
+    if dist.get_world_size() > 2:  # Only messages to single peers depend on the number of ranks.
+        names = [name for name in names if name.startswith(("gossip", "signsgd", "streaming")) or "topk" in name]
+    for name in names:
+        expected = train_small(name.removesuffix(" --offload"), "cpu")
+        result[name] = float((train_small(name, "cuda", resumes=True) - expected).abs().max())
+    return result
+
+
+def buckets():
+    """Return whether the compressed means of a long tensor, and their residuals, have the bits of the CPU's."""
+    x, results = torch.randn(17 * BLOCK + 1234, generator=torch.Generator().manual_seed(RANK)), {}
+    with open_session("torch") as comm, using_allreduce(comm, "auto", torch.device("cuda", RANK)) as native:
+        for name in ("bf16", "int8", "fp4", "topk"):
+            cpu, gpu = x.clone(), x.cuda()
+            means = [BucketedMean(comm, cpu, make_codec(name)), BucketedMean(native, gpu, make_codec(name))]
+            means[0](cpu), means[1](gpu)
+            results[name] = torch.equal(cpu, gpu.cpu()) and torch.equal(means[0].error, means[1].error.cpu())
+    return results
+
+
+def half_precision():
+    """Return the distance of `allreduce` from DDP in bfloat16, relative to the update."""
+    weights = []
+    for is_ddp in (True, False):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).to("cuda", torch.bfloat16)
+        optimizer, start = torch.optim.SGD(model.parameters(), 0.5), flatten(model)
+        called = nn.parallel.DistributedDataParallel(model) if is_ddp else model
+        with nullcontext() if is_ddp else anabranch.spread(model, optimizer):
+            for x in torch.randn(3, 4, 8, generator=torch.Generator().manual_seed(RANK)):
+                optimizer.zero_grad()
+                called(x.to("cuda", torch.bfloat16)).square().mean().backward()
+                optimizer.step()
+        weights.append((flatten(model) - start).float())
+    return float((weights[0] - weights[1]).norm() / weights[0].norm())
+
+
+def offloaded_half_precision():
+    """Return the distance of `diloco` with `offload` from that without, in bfloat16, relative to the update."""
+    weights = []
+    for offload in (False, True):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).to("cuda", torch.bfloat16)
+        optimizer, start = torch.optim.SGD(model.parameters(), 0.5), flatten(model)
+        with anabranch.spread(model, optimizer, "diloco", every=3, offload=offload) as replica:
+            for x in torch.randn(8, 4, 8, generator=torch.Generator().manual_seed(RANK)):
+                optimizer.zero_grad()
+                model(x.to("cuda", torch.bfloat16)).square().mean().backward()
+                optimizer.step()
+                with replica.synchronized():
+                    state = replica.state_dict()
+                replica.load_state_dict(state)
+        weights.append((flatten(model) - start).float())
+    return float((weights[0] - weights[1]).norm() / weights[0].norm())
+
+
+def layouts():
+    """Return whether offsets tell the alignment of parameters, and whether an LSTM's weights stay where they are."""
+    model = nn.ModuleList([nn.Linear(16, 10), nn.Linear(10, 7), nn.LSTM(3, 3)]).cuda()
+    addresses = [p.data_ptr() for p in model[2].parameters()]
+    with anabranch.spread(model, torch.optim.SGD(model.parameters(), 0.1), "diloco"):
+        offsets = [(p.data_ptr() % 16, p.storage_offset() * p.itemsize % 16) for p in model.parameters()]
+        return {"offsets": offsets, "lstm": addresses == [p.data_ptr() for p in model[2].parameters()]}
+
+
+def shared_gpu():
+    model = nn.Linear(2, 2).to("cuda:0")
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        anabranch.spread(model, torch.optim.SGD(model.parameters(), 0.1)).finish()
+    return [str(warning.message) for warning in caught]
+
+
+def main(folder, names):
+    torch.cuda.set_device(RANK)
+    dist.init_process_group("cpu:gloo,cuda:nccl")
+    for name in names:
+        (folder / f"{name}-{RANK}.json").write_text(json.dumps(globals()[name]()))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2:])

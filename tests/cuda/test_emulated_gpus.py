@@ -1,0 +1,147 @@
+"""Torch's CUDA build, its allocators and its NCCL backend, on GPUs that are emulated in host memory (`.ci/cuda`)."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from anabranch.cli.main import main
+from anabranch.strategies import catalogue
+
+HERE = Path(__file__).parent
+ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")
+DTYPES = pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+
+pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not ENVIRONMENT, reason="run .ci/cuda")]
+
+
+def launch(ranks, script, *arguments):
+    paths = os.pathsep.join(map(str, (HERE / "emulator", HERE.parents[1] / "src")))
+    variables = {"LD_PRELOAD": f"{ENVIRONMENT}/libcuda.so.1", "PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
+    rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    command = [f"{ENVIRONMENT}/bin/torchrun", "--nproc-per-node", str(ranks), *rendezvous, HERE / script, *arguments]
+    command = ["timeout", "280", *map(str, command)]  # torchrun passes this signal on to its ranks
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "kernel was launched and did nothing" not in done.stderr, done.stderr
+    return done.stdout
+
+
+def run_scenarios(folder, ranks, names):
+    launch(ranks, "scenarios.py", folder, *names)
+    return {name: json.loads((folder / f"{name}-0.json").read_text()) for name in names}
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    names = ["costs", "strategies", "half_precision", "offloaded_half_precision", "layouts", "shared_gpu"]
+    return run_scenarios(tmp_path_factory.mktemp("pair"), 2, names)
+
+
+def find_peak(counts):
+    return max(phase["peak"] for phase in counts.values())
+
+
+@DTYPES
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco"])
+def test_ordinary_step_neither_waits_nor_copies(pair, strategy, dtype):
+    step = pair["costs"][dtype][strategy]["step"]
+    assert (step["waits"], step["copied"]) == (0, 0)
+
+
+@DTYPES
+def test_allreduce_costs_no_more_than_ddp(pair, dtype):
+    ours, ddp = (pair["costs"][dtype][name] for name in ("allreduce", "ddp"))
+    assert 1 <= ours["step"]["sent"] <= 1.05 * ddp["step"]["sent"]
+    assert find_peak(ours) <= ddp["step"]["peak"]
+
+
+def test_nothing_model_sized_passes_through_the_host(pair):
+    for strategy, counts in pair["costs"]["float32"].items():
+        copied = sum(counts[phase]["copied"] for phase in ("start", "steps", "step", "finish"))
+        assert (copied > 1) if "offload" in strategy else (copied < 0.3 if strategy == "demo" else copied < 0.01)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "dtype", "copies"),
+    [
+        ("diloco", "float32", 2.25),
+        ("diloco", "bfloat16", 3.25),
+        ("diloco --offload", "float32", 0.25),
+        ("diloco --offload", "bfloat16", 0.25),
+    ],
+)
+def test_float32_copies_beyond_a_plain_loop(pair, strategy, dtype, copies):
+    extra = find_peak(pair["costs"][dtype][strategy]) - find_peak(pair["costs"][dtype]["plain"])
+    assert extra * getattr(torch, dtype).itemsize / 4 <= copies
+
+
+def test_streaming_diloco_offloads_only_on_request(pair):
+    kept, offloaded = (find_peak(pair["costs"]["float32"][f"streaming-diloco{x}"]) for x in ("", " --offload"))
+    assert kept - offloaded > 1.9
+
+
+def check_strategies(differences):
+    for name, difference in differences.items():
+        assert difference < (1e-6 if "1bit" in name else 1e-12), name  # Its float32 scale is summed in another order.
+
+
+def test_every_strategy_and_codec_equals_its_cpu_result(pair):
+    assert set(pair["strategies"]) >= set(catalogue.SELF_CONTAINED)
+    check_strategies(pair["strategies"])
+
+
+def test_three_ranks_equal_their_cpu_result(tmp_path):
+    results = run_scenarios(tmp_path, 3, ["strategies", "buckets"])
+    check_strategies(results["strategies"])
+    assert results["buckets"] == dict.fromkeys(["bf16", "int8", "fp4", "topk"], True)
+
+
+def test_offloading_a_bfloat16_model_changes_only_the_rounding(pair):
+    assert pair["offloaded_half_precision"] < 0.01
+
+
+def test_allreduce_in_bfloat16_equals_ddp(pair):
+    assert pair["half_precision"] == 0
+
+
+def test_compiled_code_can_tell_the_alignment_and_cudnn_keeps_its_buffer(pair):
+    assert any(address for address, _ in pair["layouts"]["offsets"])
+    assert all(address == offset for address, offset in pair["layouts"]["offsets"])
+    assert pair["layouts"]["lstm"]
+
+
+def test_ranks_on_one_gpu_get_a_notice(pair):
+    assert any("share a GPU" in message for message in pair["shared_gpu"])
+
+
+def test_trainer_callbacks_equal_their_cpu_results(tmp_path):
+    for device in ("cpu", "cuda"):
+        launch(2, "trainers.py", tmp_path, device)
+    cpu, gpu = (load_file(tmp_path / f"{device}.safetensors") for device in ("cpu", "cuda"))
+    torch.testing.assert_close(gpu, cpu, rtol=0, atol=1e-6)
+    assert all((weights - gpu["initial"]).norm() > 0.01 for name, weights in gpu.items() if name != "initial")
+
+
+def test_sharded_command_equals_its_cpu_result(tmp_path):
+    text = " ".join(f"{number} times {number} is {number**2}." for number in range(500))
+    np.save(tmp_path / "tokens.npy", np.frombuffer(text.encode(), np.uint8).astype(np.uint16))
+    command = ["train", str(tmp_path / "tokens.npy"), "--strategy", "diloco", "--every", "5", "--max-steps", "40"]
+    command += ["--model", "transformer:layers=2,hidden=64,heads=4,vocabulary=256,sequence_length=64"]
+    command += ["--batch-size", "8", "--workers", "2"]
+    assert main([*command, "--out", str(tmp_path / "cpu")]) == 0
+    sharded = ["--backend", "torch", "--model-parallel", "2", "--parallelism", "fsdp", "--device", "cuda"]
+    launch(4, "emulator/emulated_anabranch.py", *command, *sharded, "--out", tmp_path / "cuda")
+    cpu, gpu = (load_file(tmp_path / device / "model.safetensors") for device in ("cpu", "cuda"))
+    cpu, gpu = (torch.cat([weights[name].flatten() for name in sorted(cpu)]) for weights in (cpu, gpu))
+    assert (gpu - cpu).norm() < 1e-4 * cpu.norm()
+
+
+def test_doctor_compares_with_ddp_and_fsdp():
+    output = " ".join(launch(4, "emulator/emulated_anabranch.py", "doctor", "--width", "256").split())
+    assert all(words in output for words in ("NCCL", "equals DDP", "on FSDP2", "MB with DDP", "No problems"))
