@@ -1,4 +1,4 @@
-"""RBM, DBN, MLP and CNN models, with tensor and pipeline parallelism."""
+"""RBM, DBN, MLP, CNN and transformer models, with FSDP, tensor and pipeline parallelism."""
 
 from typing import TYPE_CHECKING
 
