@@ -12,7 +12,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "allreduce": {},
     "signsgd": {},
     "demo": {},
-    "streaming-diloco": {"every": 4, "compress": "none"},
+    "streaming-diloco": {"every": 4},
     "post-local": {"every": 4, "local_after": 1},
 }
 CODECS = ("bf16", "int8", "fp4", "1bit", "topk:0.1")
@@ -70,7 +70,7 @@ for name in catalogue.SELF_CONTAINED:
     check_training(name)
     if "compress" in catalogue.find(name).takes:
         for codec in CODECS:
-            check_refused("numba", name, compress=codec)
+            check_training(name, compress=codec)
 check_training("allreduce", compress="powersgd:2")
 check_training("diloco", compress="powersgd:2")
 dist.destroy_process_group()

@@ -12,7 +12,10 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import anabranch
 from anabranch.comm.compression import BucketedMean, make_codec
@@ -160,6 +163,48 @@ def offloaded_half_precision():
                 replica.load_state_dict(state)
         weights.append((flatten(model) - start).float())
     return float((weights[0] - weights[1]).norm() / weights[0].norm())
+
+
+def fitting():
+    """Return the counts of `fit` before its first step and from then on, for runs of two lengths."""
+
+    class Counting(anabranch.Callback):
+        def on_task_begin(self, _):
+            counts.append(take_counts(size))
+
+    results, data = {}, (torch.randn(960, 64, generator=torch.Generator().manual_seed(0)), torch.arange(960) % 2)
+    sharded = {"model_parallel": 2, "parallelism": "fsdp"}
+    for name, options in {"allreduce": {}, "diloco --every 100": {}, "diloco --every 101": sharded}.items():
+        for steps in (5, 10):
+            model, counts = nn.Sequential(nn.Linear(64, 4096), nn.Tanh(), nn.Linear(4096, 2)).cuda(), []
+            take_counts(size := sum(p.nbytes for p in model.parameters()))
+            settings = {"batch_size": 4, "device": "cuda", "backend": "torch", "progress": False, "test_fraction": 0.01}
+            anabranch.fit(model, data, strategy=name, max_steps=steps, callbacks=[Counting()], **settings, **options)
+            results[f"{name}, {steps}"] = {"start": counts[0], "rest": take_counts(size)}
+    return results
+
+
+def sharded_checkpoint():
+    """Return the memory that the state dict of a sharded model takes on the GPU, and the difference after resuming."""
+    mesh, results = init_device_mesh("cuda", (1, 2), mesh_dim_names=("site", "shard")), []
+    for resumes in (False, True):
+        torch.manual_seed(0)
+        model = fully_shard(nn.Linear(255, 255).cuda(), mesh=mesh["shard"])
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with anabranch.spread(model, optimizer, "diloco", every=2, process_group=mesh.get_group("site")) as replica:
+            if resumes:
+                dcp.load({"site": replica}, checkpoint_id=sys.argv[1])
+            for step in range(3 * resumes, 5):
+                if step == 3 and not resumes:
+                    torch.cuda.reset_peak_memory_stats()
+                    before = torch.cuda.memory_allocated()
+                    dcp.save({"site": replica.state_dict()}, checkpoint_id=sys.argv[1])
+                    extra = (torch.cuda.max_memory_allocated() - before) / model.weight.to_local().nbytes
+                optimizer.zero_grad()
+                model(torch.ones(2, 255, device="cuda")).square().mean().backward()
+                optimizer.step()
+        results.append(model.weight.full_tensor().detach().cpu())
+    return {"shards": extra, "difference": float((results[0] - results[1]).abs().max())}
 
 
 def layouts():

@@ -40,6 +40,7 @@ def run_scenarios(folder, ranks, names):
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     names = ["costs", "strategies", "half_precision", "offloaded_half_precision", "layouts", "shared_gpu"]
+    names += ["fitting", "sharded_checkpoint"]
     return run_scenarios(tmp_path_factory.mktemp("pair"), 2, names)
 
 
@@ -79,6 +80,18 @@ def test_nothing_model_sized_passes_through_the_host(pair):
 def test_float32_copies_beyond_a_plain_loop(pair, strategy, dtype, copies):
     extra = find_peak(pair["costs"][dtype][strategy]) - find_peak(pair["costs"][dtype]["plain"])
     assert extra * getattr(torch, dtype).itemsize / 4 <= copies
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco --every 100", "diloco --every 101"])  # the last with FSDP
+def test_fit_starts_through_nccl_and_its_steps_do_not_wait(pair, strategy):
+    short, long = (pair["fitting"][f"{strategy}, {steps}"] for steps in (5, 10))
+    assert short["start"]["copied"] < 0.5  # the data
+    assert long["rest"]["waits"] == short["rest"]["waits"]
+
+
+def test_state_of_a_sharded_model_is_saved_from_the_host(pair):
+    assert pair["sharded_checkpoint"]["shards"] < 0.25
+    assert pair["sharded_checkpoint"]["difference"] == 0
 
 
 def test_streaming_diloco_offloads_only_on_request(pair):

@@ -184,5 +184,5 @@ PROGRAMS: dict[str, Callable[[Sequence[str]], None]] = {
     "python": python,
     "python3": python,
     ".": source,
-    **{name: exists(name) for name in ("pytest", "ruff", "mypy", ".ci/run", ".ci/light", "sphinx-build")},
+    **{name: exists(name) for name in ("pytest", "ruff", "mypy", ".ci/run", ".ci/light", ".ci/cuda", "sphinx-build")},
 }

@@ -22,6 +22,7 @@ from anabranch.api.run_directory import inherit_stored_settings, open_fit_direct
 from anabranch.comm.base import Communicator
 from anabranch.comm.launchers import check_ranks_launched, is_standalone
 from anabranch.comm.multiplexed import get_process_ranks
+from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.data import Dataset, Preparation, Scaling
@@ -159,7 +160,7 @@ def _set_up_and_train(
     if (module := inputs.module) is not None:
         _check_no_inference_tensors(module)
         if comm:
-            broadcast_module(comm, module)
+            _broadcast_initial_weights(comm, module, config)
     get_stage = cache(lambda run: make_simulation_context(run, cluster, tasks_per_node) if cluster else None)
 
     def open_folder(run: ResolvedRun) -> RunDirectory | None:
@@ -184,6 +185,14 @@ def _set_up_and_train(
 
         run, folder = set_up(config, comm, resolve, open_folder)
         return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
+
+
+def _broadcast_initial_weights(comm: Communicator, module: nn.Module, config: Config) -> None:
+    """Give all ranks the module of rank 0, through NCCL if it is already on their GPUs. Collective."""
+    device = next((p.device for p in module.parameters() if p.is_cuda), None)
+    is_direct = all(all_gather_object(comm, device is not None and config.parallel.allreduce != "ordered"))
+    with using_allreduce(comm, "auto", device) if device and is_direct else nullcontext(comm) as sender:
+        broadcast_module(sender, module)
 
 
 def _check_no_inference_tensors(module: nn.Module) -> None:

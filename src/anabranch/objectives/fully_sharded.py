@@ -81,7 +81,14 @@ class FullyShardedBackPropagation(BackPropagation):
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(partial(self._take_gradient, index)))  # type: ignore[no-untyped-call]
             loss = super()._differentiate(part)
         is_used = [index in network.used for index in range(len(self._parameters))]
-        sums = torch.tensor([float(loss), network.call_order, *is_used], dtype=torch.float64, device="cpu")
+        on_gpu: object = loss  # There it is a tensor, and reading it would wait for the GPU.
+        if isinstance(on_gpu, Tensor):
+            comm.allreduce(on_gpu.view(1), "mean")
+        sums = torch.tensor(
+            [0.0 if isinstance(on_gpu, Tensor) else loss, network.call_order, *is_used],
+            dtype=torch.float64,
+            device="cpu",
+        )
         comm.allreduce(sums)
         if sums[1] != comm.size * network.call_order:
             raise UsageError(
@@ -92,7 +99,7 @@ class FullyShardedBackPropagation(BackPropagation):
         for index in self._unused:  # FSDP may have given them zeros, on which an optimizer would step.
             self._parameters[index].grad = None
         broadcast_tensors(comm, network.list_persistent_buffers().values())  # as DDP does
-        return float(sums[0]) / comm.size
+        return loss if isinstance(on_gpu, Tensor) else float(sums[0]) / comm.size
 
     def _compute_loss(self, y: Tensor | None, output: Tensor) -> Tensor:
         return super()._compute_loss(y, output) * (self._share * self._comm.size)  # FSDP divides by the size.

@@ -37,7 +37,7 @@ from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import mean_of
+from anabranch.strategies.evaluation_weights import extrapolate_mean, mean_of
 from anabranch.strategies.outer import (
     average_updates,
     check_outer_optimizer,
@@ -127,7 +127,7 @@ class Averaging:
             final_weights = preview_round(rounds, common, averager, outer)
         else:
             rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, averager, gain), balancer)
-            final_weights = mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain)
+            final_weights = mean_of(w) if gain == 1 else extrapolate_mean(w, common, gain)
         if self.every is not None or task.eval_every:
             task.evaluate_with(final_weights)
         if gain > 1:

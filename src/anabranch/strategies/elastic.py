@@ -32,6 +32,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.evaluation_weights import overwriting
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add
@@ -119,11 +120,13 @@ class ElasticSync:
             averager.sum(apply_elastic_force(w, optimizer.without_look_ahead(), center, alpha, out=e))
             center.add_(e)
 
-        def final_weights(ranks: Communicator) -> Tensor:
+        @overwriting
+        def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
             """Return the center weights that would result if training stopped now."""
             if task.steps % self.every == 0:
                 return center
-            ranks.allreduce(pull := (optimizer.without_look_ahead() - center).mul_(alpha), op="sum")
+            pull = torch.sub(optimizer.without_look_ahead(), center, out=w if overwrite else None)
+            ranks.allreduce(pull.mul_(alpha), op="sum")
             return pull.add_(center)
 
         task.evaluate_with(final_weights)

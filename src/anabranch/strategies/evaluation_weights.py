@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
@@ -38,6 +39,17 @@ def mean_of(w: Tensor) -> EvaluationWeights:
         return average
 
     return mean
+
+
+def extrapolate_mean(w: Tensor, start: Tensor, gain: float) -> EvaluationWeights:
+    """Like `mean_of`, but with the mean's distance from `start` [P] multiplied by `gain`."""
+
+    @overwriting
+    def extrapolated(comm: Communicator, *, overwrite: bool = False) -> Tensor:
+        comm.allreduce(mean := w if overwrite else w.clone(), op="mean")
+        return torch.lerp(start, mean, gain, out=mean)
+
+    return extrapolated
 
 
 @contextmanager

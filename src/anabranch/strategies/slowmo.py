@@ -23,6 +23,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.evaluation_weights import overwriting
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compress_option, weight_option
@@ -73,8 +74,9 @@ class SlowMo:
             averager(torch.sub(x, w, out=w))
             w.copy_(self._apply_outer_step(x, u, w, optimizer.learning_rate))
 
-        def final_weights(ranks: Communicator) -> Tensor:
-            update = averager.preview(x - w, ranks)
+        @overwriting
+        def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
+            update = averager.preview(torch.sub(x, w, out=w if overwrite else None), ranks)
             if not rounds.is_mid_round:
                 return x
             for piece in iter_slices(x):

@@ -114,10 +114,10 @@ class Site:
 
 
 def distribute_like(like: Tensor, local: Tensor) -> Tensor:
-    """Return a new tensor that is sharded as `like` is, with the values `local` on this rank."""
+    """Return a new tensor that is sharded as `like` is, with the values and the device of `local` on this rank."""
     if not is_dtensor(like):
         return local.clone()
-    result = torch.empty_like(like, dtype=local.dtype)
+    result = torch.empty_like(like, dtype=local.dtype, device=local.device)
     to_local(result).copy_(local)
     return result
 
