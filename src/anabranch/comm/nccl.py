@@ -140,7 +140,7 @@ def start_messages(
     group: Any, device: torch.device, rank: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
 ) -> Work:
     """Start sends and receives as one operation of NCCL, as `batch_isend_irecv` does for a registered group."""
-    backend = group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
+    backend: Any = group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
     backend._start_coalescing()
     for peer in sorted({*sends, *receives}):  # Both ranks of a pair list its two messages in the same order.
         calls = [(backend.send, sends.get(peer)), (backend.recv, receives.get(peer))]

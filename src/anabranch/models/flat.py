@@ -158,7 +158,7 @@ class FlatParameters:
         }
         existing = None if self._copied else _shared_storage(parameters)
         size = sum(to_local(p).numel() for p in parameters)
-        device = "cpu" if on_host else self._device
+        device = torch.device("cpu") if on_host else self._device
         self.weights = torch.empty(size, dtype=dtype, device=device) if existing is None else existing
         self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.

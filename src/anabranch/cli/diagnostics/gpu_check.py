@@ -54,7 +54,8 @@ def iter_findings(width: int | None = None) -> Iterator[Finding]:
             yield ok("ranks", f"{ranks} on {gpus.name(device)}, NCCL, torch {torch.__version__}")
         else:
             yield note("ranks", f"{ranks} on CPUs, Gloo", "To check GPUs, use a CUDA build of torch on their machine.")
-        yield _compare("allreduce", "DDP", *(_run_data_parallel(device, width, ddp=ddp) for ddp in (False, True)))
+        run, reference = (_run_data_parallel(device, width, ddp=ddp) for ddp in (False, True))
+        yield _compare("allreduce", "DDP", run, reference)
         sharded, reference = (_run_diloco(device, width, is_reference=each) for each in (False, True))
         yield _compare("diloco", "an unsharded loop", sharded, reference, " on FSDP2")
 
