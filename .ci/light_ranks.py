@@ -68,9 +68,9 @@ for name in catalogue.SELF_CONTAINED:
         check_refused("scipy", name)
         continue
     check_training(name)
-    if "compress" in catalogue.find(name).takes:
-        for codec in CODECS:
-            check_training(name, compress=codec)
+for codec in CODECS:  # without Numba
+    check_training("allreduce", compress=codec)
+check_training("diloco", compress="int8")
 check_training("allreduce", compress="powersgd:2")
 check_training("diloco", compress="powersgd:2")
 dist.destroy_process_group()
