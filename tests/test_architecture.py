@@ -57,7 +57,7 @@ def test_every_source_package_has_a_test_directory_of_the_same_name() -> None:
     folders = {
         path.parent.relative_to(Path(__file__).parent).parts[0] for path in Path(__file__).parent.glob("*/**/test_*.py")
     }
-    assert folders - {"benchmarks", "differential", "docs", "frozen"} == set(PACKAGES)
+    assert folders - {"benchmarks", "cuda", "differential", "docs", "frozen"} == set(PACKAGES)
 
 
 def test_package_list_in_contributing_guide_matches_package_docstrings() -> None:

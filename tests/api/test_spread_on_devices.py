@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from safetensors.torch import save_model
 from torch import nn
 
 import anabranch
@@ -47,3 +48,17 @@ def test_late_write_through_data_gets_a_notice():
     buffer.data.add_(1)
     with pytest.warns(UserWarning, match="through .data after step 4, and is broadcast only from step 8 on"):
         assert watcher.has_changes(8, compares_values=True)
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco --every 2"])
+@pytest.mark.parametrize("first", [1, 16])
+def test_parameters_stay_aligned_and_can_be_saved(strategy, first, tmp_path):
+    model = nn.Sequential(nn.PReLU(first), nn.Linear(16, 10), nn.Linear(10, 7), nn.LayerNorm(7))
+    optimizer, before = torch.optim.SGD(model.parameters(), 0.1), model[2].weight.clone()
+    with anabranch.spread(model, optimizer, strategy):
+        for _ in range(2):
+            model(torch.ones(2, 16))[:, 0].sum().backward()
+            optimizer.step()
+        assert not any(p.data_ptr() % 16 for p in model.parameters())
+        save_model(model, tmp_path / "model.safetensors")
+    assert not torch.equal(model[2].weight, before)

@@ -77,7 +77,7 @@ def error_message_of(captured: pytest.CaptureFixture[str], code: int, *arguments
     assert main(list(arguments)) == code
     stderr = captured.readouterr().err.strip()
     assert stderr.startswith("anabranch: "), stderr
-    assert "\n" not in stderr
+    assert "\n" not in stderr, stderr
     assert "Traceback" not in stderr
     assert not re.search(r"Unexpected \w+ in .*, line \d+", stderr), stderr
     return stderr.removeprefix("anabranch: ")

@@ -57,6 +57,9 @@ class GlooOnDevice(dist.ProcessGroup):
     def allgather(self, outputs: Sequence[Sequence[Tensor]], tensors: Sequence[Tensor]) -> Any:
         return self._gloo.allgather([[view_on_cpu(x) for x in outputs[0]]], [view_on_cpu(x) for x in tensors])
 
+    def broadcast(self, tensor: Tensor, root: int) -> Any:
+        return self._gloo.broadcast(view_on_cpu(tensor), root)
+
     def shutdown(self) -> None:
         EVENTS.append("shutdown")
 

@@ -203,13 +203,13 @@ def check_message_of_undefined_size_is_rejected(comm: Communicator) -> None:
     assert "rank 3 sent more than MPI can count" in str(error)
 
 
-def check_tensors_above_the_mpi_3_count_limit_are_rejected(comm: Communicator) -> None:
+def check_messages_above_the_mpi_3_count_limit_are_rejected(comm: Communicator) -> None:
     """The memory is never touched. MPI 4 has no such limit."""
     if MPI.Get_version() < (4, 0):
         many = torch.empty(2**31, dtype=torch.int8)
-        for operation in (lambda: comm.broadcast(many, 0), lambda: comm.isend(many, 1 - comm.rank)):
-            with pytest.raises(CommunicationError, match=r"no tensor has 2\^31 or more elements, which MPI 3"):
-                operation()
+        comm.alone().broadcast(many, 0)  # A collective is split into several calls.
+        with pytest.raises(CommunicationError, match=r"no tensor has 2\^31 or more elements, which MPI 3"):
+            comm.isend(many, 1 - comm.rank)
 
 
 def check_fetch_add_operand_stays_alive_until_the_flush(comm: Communicator) -> None:

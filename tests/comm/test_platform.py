@@ -1,6 +1,7 @@
 """Platform limits: full shared memory, systems without Linux calls, and the GPU of MPI's progress thread."""
 
 import os
+import sys
 import threading
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -10,6 +11,7 @@ import torch
 from launching import find_mpirun, run_mpi
 
 from anabranch.comm import mapped, spin
+from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.torch import TorchCommunicator
 from anabranch.utils import files, launch_info, platforms
 from anabranch.utils.launch import ExitReport
@@ -29,7 +31,7 @@ assert comm._nodes.find(x) and x.eq(2).all()
 
 comm = MpiCommunicator.world()
 if comm.rank == 0:
-    mapped._create_file = lambda size, ranks: ""
+    mapped._create_file = lambda folders: ""
 else:
     window.get_free_bytes = lambda folder: 1000
 comm.allreduce(x)
@@ -64,7 +66,11 @@ def test_shared_tensor_is_not_placed_in_a_nearly_full_directory(tmp_path, monkey
         folder.mkdir()
     monkeypatch.setattr(mapped, "_list_directories", lambda: list(free))
     monkeypatch.setattr(mapped, "get_free_bytes", free.get)
-    assert Path(mapped._create_file(100, 2)).parent.name == "large"
+    monkeypatch.setitem(sys.modules, "mpi4py.MPI", sys.modules.get("mpi4py.MPI"))  # as under MPI
+    paths, create = [], mapped._create_file
+    monkeypatch.setattr(mapped, "_create_file", lambda folders: paths.append(create(folders)) or paths[-1])
+    SimulatedWorld(2).run(lambda comm: mapped.allocate_shared(comm, torch.ones(25)))
+    assert [Path(path).parent.name for path in paths] == ["large"]
 
 
 def test_file_space_is_reserved_even_if_posix_fallocate_is_unavailable(tmp_path, monkeypatch):

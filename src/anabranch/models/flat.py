@@ -1,9 +1,9 @@
 """Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
-import sys
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import reduce
+from itertools import accumulate
 from typing import TypeVar
 
 import torch
@@ -109,7 +109,7 @@ class FlatParameters:
     Most parameters become views of `weights`. These do not:
 
     - With `master=True`, parameters of a lower precision or with another memory format. `weights` holds a copy, and
-      `push` updates them from it.
+      `push` updates them from it. So are those whose place in `weights` is not aligned for a GPU's vector loads.
     - Aliases, which share the memory of another parameter and follow that one. Their part of `weights` is ignored.
     - Parameters that were frozen after construction, so that no strategy can move them, whatever momentum it keeps.
     - All parameters, if any is a DTensor. `weights` then holds a copy of this rank's shards. FSDP gathers from its own
@@ -151,15 +151,19 @@ class FlatParameters:
         self._trainable = [p.requires_grad for p in parameters]
         self._dtypes = [p.dtype for p in parameters]
         self._aliased = {alias.index for alias in aliases}
-        self._copied = self._aliased | {
+        sizes = [to_local(p).numel() for p in parameters]
+        shift, misaligned = _plan_alignment(sizes, dtype) if master and not self.is_separate else (0, set[int]())
+        self._copied = self._aliased | misaligned
+        self._copied |= {
             index
             for index, p in enumerate(parameters)
             if self.is_separate or index in fixed or (master and (p.dtype != dtype or not p.is_contiguous()))
         }
         existing = None if self._copied else _shared_storage(parameters)
-        size = sum(to_local(p).numel() for p in parameters)
         device = torch.device("cpu") if on_host else self._device
-        self.weights = torch.empty(size, dtype=dtype, device=device) if existing is None else existing
+        self.weights = (
+            torch.empty(shift + sum(sizes), dtype=dtype, device=device)[shift:] if existing is None else existing
+        )
         self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.
         self._views = [with_own_storage(part) for part in self.parts] if master else self.parts
@@ -171,7 +175,6 @@ class FlatParameters:
                 if index not in self._copied:
                     parameter.data = self._views[index]  # Freeing the old storage now limits peak memory.
             restore_aliases(parameters, self.aliases)
-            _forget_compiled_alignment(parameters)
 
     def pull(self, *, freeze: bool = True, values: bool = True) -> None:
         """Copy the changes that user code made to the parameters into the flat tensor.
@@ -254,7 +257,7 @@ class FlatParameters:
 def with_own_storage(view: Tensor) -> Tensor:
     """Return a zero-copy version of `view` whose storage covers only its own elements, not the whole base tensor.
 
-    `view` must be contiguous. The storage starts at an aligned address, up to 15 bytes earlier, because `torch.compile`
+    `view` must be contiguous. If it is misaligned, the storage starts up to 15 bytes earlier, because `torch.compile`
     infers from the storage offset whether a kernel may use vector loads.
     """
     start = int(view.storage_offset()) * view.element_size()
@@ -263,10 +266,15 @@ def with_own_storage(view: Tensor) -> Tensor:
     return view.new_empty(0).set_(storage, extra // view.element_size(), view.shape, view.stride())
 
 
-def _forget_compiled_alignment(parameters: Sequence[nn.Parameter]) -> None:
-    """Discard GPU code that was compiled while parameters that are now misaligned had memory of their own."""
-    if "torch._inductor" in sys.modules and any(p.is_cuda and to_local(p).data_ptr() % _ALIGNMENT for p in parameters):
-        torch.compiler.reset()
+def _plan_alignment(sizes: Sequence[int], dtype: torch.dtype) -> tuple[int, set[int]]:
+    """Return the padding before a flat tensor that aligns the most weights, and the parameters that stay misaligned.
+
+    Gaps between the parameters would change the stored state, and the blocks of codecs and fragments.
+    """
+    unit = max(1, _ALIGNMENT // dtype.itemsize)
+    needed = [-start % unit for start in accumulate(sizes[:-1], initial=0)]
+    shift = max(range(unit), key=lambda shift: sum(n for n, each in zip(sizes, needed, strict=True) if each == shift))
+    return shift, {index for index, each in enumerate(needed) if each != shift and sizes[index]}
 
 
 def check_device(device: torch.device) -> None:

@@ -87,7 +87,7 @@ class StreamingDiLoCo:
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
-    offload: bool | None = offload_option(None, "on for a CPU, off for a GPU")
+    offload: bool | None = offload_option(None, "on (CPU) or off (GPU)")
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -202,8 +202,9 @@ class CheckpointManager:
     def close(self) -> None:
         """Let a write in flight end after training has failed, and warn of a new problem. This does not communicate."""
         if self._in_flight:
-            (write, _), self._in_flight = self._in_flight, None
-            if (outcome := write.wait())["is_cause"] and not isinstance(sys.exception(), StorageError):
+            (write, writers), self._in_flight = self._in_flight, None
+            outcome = write.wait()
+            if outcome["is_cause"] and writers.rank == 0 and not isinstance(sys.exception(), StorageError):
                 notice(f"The last checkpoint was not saved. {outcome['problem']}")
 
     def _plan(self, records: list[dict[str, Any]], parts: int) -> dict[str, Any]:
