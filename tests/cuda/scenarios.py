@@ -180,7 +180,8 @@ def fitting():
             take_counts(size := sum(p.nbytes for p in model.parameters()))
             settings = {"batch_size": 4, "device": "cuda", "backend": "torch", "progress": False, "test_fraction": 0.01}
             anabranch.fit(model, data, strategy=name, max_steps=steps, callbacks=[Counting()], **settings, **options)
-            results[f"{name}, {steps}"] = {"start": counts[0], "rest": take_counts(size)}
+            # Only rank 0 calls the callback.
+            results[f"{name}, {steps}"] = {"start": counts[:1], "rest": take_counts(size)}
     return results
 
 

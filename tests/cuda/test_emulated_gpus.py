@@ -85,7 +85,7 @@ def test_float32_copies_beyond_a_plain_loop(pair, strategy, dtype, copies):
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco --every 100", "diloco --every 101"])  # the last with FSDP
 def test_fit_starts_through_nccl_and_its_steps_do_not_wait(pair, strategy):
     short, long = (pair["fitting"][f"{strategy}, {steps}"] for steps in (5, 10))
-    assert short["start"]["copied"] < 0.5  # the data
+    assert short["start"][0]["copied"] < 0.5  # the data
     assert long["rest"]["waits"] == short["rest"]["waits"]
 
 
