@@ -142,7 +142,7 @@ def train_in_rounds(
     rounds.end()
 
 
-def offload_option(default: bool | None, default_text: str) -> Any:
+def offload_option(default: int, default_text: str) -> Any:
     """Return the dataclass field for a strategy's `offload` option."""
     return option(
         default,

@@ -53,7 +53,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import compress_option, compute_example_weight, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
-from anabranch.utils.fields import check_ranges, option
+from anabranch.utils.fields import DefaultTrue, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile
 
 _IN_FLIGHT = 2  # a value of `owed` in checkpoints; 1 means that the mean has arrived but is not applied yet
@@ -87,7 +87,7 @@ class StreamingDiLoCo:
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
-    offload: bool | None = offload_option(None, "on (CPU) or off (GPU)")
+    offload: bool = offload_option(DefaultTrue(), "on (CPU) or off (GPU)")
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -176,7 +176,7 @@ class _Fragment:
         weight: float,
     ) -> None:
         self._task, self._p, self._weight = task, p, weight
-        self._w, self._common, self._delta = w, copy_weights(w, offload=bool(options.offload)), delta[: len(w)]
+        self._w, self._common, self._delta = w, copy_weights(w, offload=options.offload is True), delta[: len(w)]
         # The shards of a model must communicate in the same steps, so one without a share sends a zero.
         is_empty_share = not len(w) and hasattr(comm, "over_parts")
         self._message = w.new_zeros(1) if is_empty_share else self._delta
@@ -184,7 +184,7 @@ class _Fragment:
         self._mean = BucketedMean(comm, self._message, codec, task.objective.applied)
         self._rule = options.outer_optimizer or make_outer_rule(options)
         self._state = [self._common, self._mean.error] if len(self._mean.error) else [self._common]
-        self._file = None if options.offload is False else self._open_file()
+        self._file = self._open_file() if options.offload else None
         if self._file:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)

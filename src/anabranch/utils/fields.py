@@ -38,6 +38,17 @@ class DefaultFalse(int):
         return "False"
 
 
+class DefaultTrue(int):
+    """The default of a switch that is on only where it suits, unless the user has set it. It prints like True."""
+
+    def __new__(cls, *_: object) -> "DefaultTrue":
+        """Return a value that acts like True."""
+        return super().__new__(cls, 1)
+
+    def __repr__(self) -> str:
+        return "True"
+
+
 Usual = DefaultFloat  # deprecated
 
 

@@ -17,7 +17,7 @@ from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, Config
 from anabranch.training.run import ResolvedRun
-from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr
+from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 from anabranch.utils.platforms import quote_argument
@@ -33,7 +33,7 @@ _LEFT_OUT = frozenset(("model", "strategy", *_DATA, *_EXAMPLES, *_LENGTH, *_OUTP
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps")
 _RULE = frozenset(field.name for field in dataclasses.fields(DEFAULT_RULE)) - {"steps"} | {"optimizer"}
-_UNSET = (DefaultFalse, DefaultFloat, DefaultInt, DefaultStr)
+_UNSET = (DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue)
 
 
 def find_fit_arguments(setup: Setup, rates: Mapping[str, float] | None) -> dict[str, dict[str, Any]]:

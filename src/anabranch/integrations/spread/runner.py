@@ -118,7 +118,7 @@ class Runner:
         self._uses_nccl = device.type == getattr(self._comm, "reduces_on", None)
         # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
         is_half = any(p.itemsize < torch.float32.itemsize for p in parameters.values())
-        on_host = is_half and device.type == "cuda" and self._built_in and bool(getattr(strategy, "offload", None))
+        on_host = is_half and device.type == "cuda" and self._built_in and getattr(strategy, "offload", None) is True
         if on_host:
             self._strategy = replace(cast(Any, strategy), offload=False)
         self.flat = FlatParameters(
