@@ -1,7 +1,7 @@
 """A module that torch's `fully_shard` (FSDP2) divides among the processes of a worker, seen as its local shards.
 
-FSDP gathers from its own padded memory, so its shards cannot be views of a flat tensor. The strategy trains a copy of
-them, which is written back before each forward pass.
+The strategy trains one flat tensor of the shards. FSDP gathers from that tensor too, except where it must pad a shard.
+It keeps those in its own memory, and they are written back before each forward pass.
 """
 
 import zlib
@@ -70,10 +70,9 @@ class FullyShardedNetwork(ShardedNetwork):
             for name, values in weights:
                 parameters[name].to_local().copy_(values[find_rows(values.shape, comm.rank, comm.size)])
         self.sharded = [parameters[name] for name in self.layout.shapes]
-        replace_parameters(
-            twin,
-            lambda name, p: nn.Parameter(parameters[name].to_local().detach().clone()) if p.requires_grad else None,
-        )
+        views = dict(zip(self.layout.shapes, _flatten_shards(self.sharded), strict=True))
+        module.to(device)  # This makes FSDP look at the memory of its shards again.
+        replace_parameters(twin, lambda name, p: nn.Parameter(views[name]) if p.requires_grad else None)
         self._pairs = list(zip([self, *list(twin.modules())[1:]], module.modules(), strict=True))
         self._modules, self._parameters = twin._modules, twin._parameters
         for local_part, sharded_part in self._pairs:
@@ -165,7 +164,9 @@ class FullyShardedNetwork(ShardedNetwork):
     @torch.no_grad()
     def _push(self) -> None:
         self._reshard()  # A unit that is still gathered would ignore the new weights.
-        torch._foreach_copy_([parameter.to_local() for parameter in self.sharded], list(self.parameters()))
+        for sharded, values in zip(self.sharded, self.parameters(), strict=True):
+            if (shard := sharded.to_local()).data_ptr() != values.data_ptr():
+                shard.copy_(values)
 
     def _reshard(self) -> None:
         for unit in self._units:
@@ -218,6 +219,20 @@ def _is_sharded(unit: nn.Module) -> bool:
     return any(isinstance(p, DTensor) for p in unit.parameters(recurse=False)) or any(
         _is_sharded(child) for child in unit.children() if not isinstance(child, FSDPModule)
     )
+
+
+@torch.no_grad()
+def _flatten_shards(parameters: list[DTensor]) -> list[Tensor]:
+    """Return copies of the local shards that are views of one flat tensor. Shards without padding move into them."""
+    shards = [parameter.to_local() for parameter in parameters]
+    if len({shard.dtype for shard in shards}) != 1:
+        return [shard.clone() for shard in shards]  # The objective reports that it cannot train these.
+    parts = torch.cat([shard.flatten() for shard in shards]).split_with_sizes([shard.numel() for shard in shards])
+    views = [part.view(shard.shape) for part, shard in zip(parts, shards, strict=True)]
+    for parameter, shard, view in zip(parameters, shards, views, strict=True):
+        if shard.numel() * parameter.device_mesh.size() == parameter.numel():
+            shard.data = view
+    return views
 
 
 def _allocate(module: nn.Module, device: torch.device) -> None:

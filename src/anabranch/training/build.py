@@ -2,9 +2,11 @@
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TypeVar, cast
 
 import torch
@@ -22,6 +24,7 @@ from anabranch.models.convolutional import Convolutional, FullyConnected, Shape,
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.models.convolutional.network import iter_cnn_layers as cnn_layers
 from anabranch.models.dbn import iter_rbms
+from anabranch.models.file_backed import allocating_in_files
 from anabranch.models.frozen import share_frozen
 from anabranch.models.meta import has_meta_weights
 from anabranch.models.mlp import iter_mlp_layers as mlp_layers
@@ -128,6 +131,7 @@ ModelBuilder = Callable[[ModelOptions, Dataset, int, Numerics], nn.Module]
 """A function that builds a rank's model, with the signature of `build_model`."""
 _MODEL_OPTION = ImportOption("model", "function", "Use dbn:…, mlp:…, or a module in the working directory.")
 _meta_sizes: ContextVar[list[int] | None] = ContextVar("meta_sizes", default=None)
+_allocation: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("allocation", default=nullcontext)
 _SMALL_MODEL_BYTES = 2**30
 T = TypeVar("T")
 
@@ -141,6 +145,16 @@ def building_on_meta() -> Iterator[list[int]]:
         yield sizes
     finally:
         _meta_sizes.reset(token)
+
+
+@contextmanager
+def building_in_files(folder: Path | None) -> Iterator[None]:
+    """Keep the weights of the named models that are built in this block in temporary files in `folder`."""
+    token = _allocation.set(partial(allocating_in_files, folder))
+    try:
+        yield
+    finally:
+        _allocation.reset(token)
 
 
 def is_building_on_meta() -> bool:
@@ -233,9 +247,9 @@ def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, 
         )
     on_meta = (sizes := _meta_sizes.get()) is not None
     if options.description.is_built_in:
-        with torch.device("meta") if on_meta else nullcontext():
+        with torch.device("meta") if on_meta else _allocation.get()():
             return build_network(options, seed, numerics, encoding)
-    with drawing_initial_weights(seed):
+    with drawing_initial_weights(seed), nullcontext() if on_meta else _allocation.get()():
         if options.description.is_language_model:
             model = build_language_model(options.description, on_meta=on_meta).to(numerics.weight_dtype)
         else:

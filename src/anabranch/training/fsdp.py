@@ -5,6 +5,7 @@ As with other model parallelism, the strategy runs between the ranks that hold t
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,18 +23,21 @@ from anabranch.models.fully_sharded import FullyShardedNetwork
 from anabranch.models.meta import copy_without_weights, replace_parameters
 from anabranch.models.pretrained import build_meta_model, check_causal, map_pretrained_weights
 from anabranch.models.state import ModuleState
+from anabranch.objectives.numerics import FLOAT32
 from anabranch.strategies import EpochReport
-from anabranch.training.build import build_model, build_unchecked_model, building_on_meta, drawing_initial_weights
+from anabranch.training.build import (
+    build_model,
+    build_unchecked_model,
+    building_in_files,
+    building_on_meta,
+    drawing_initial_weights,
+)
 from anabranch.training.checkpoint_shards import Sharding
 from anabranch.training.journal import RunJournal
 from anabranch.training.replica import LockstepJournal, ModelReplica, split_into_replicas
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
-from anabranch.utils.formatting import format_memory_size
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import allocate_file_backed
-
-_LARGE_MODEL_BYTES = 2**30
 
 
 class FsdpReplica(ModelReplica):
@@ -47,7 +51,7 @@ class FsdpReplica(ModelReplica):
         team: Communicator of the ranks that hold the same shard.
         mesh: The ranks of `worker`, for torch.
         run: The resolved run.
-        folder: Directory for the anonymous file, or None for the system's temporary directory.
+        folder: Directory for the anonymous files, or None for the system's temporary directory.
     """
 
     def __init__(
@@ -85,11 +89,11 @@ class FsdpReplica(ModelReplica):
             with building_on_meta():
                 module = build_unchecked_model(run.config.model, run.seed, run.numerics)
             return module, module.iter_initial_weights(), None  # type: ignore[operator]
-        full = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
         if run.user_objects.build is not build_model:
+            full = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
             return copy_without_weights(full), full.named_parameters(), full
-        if self._is_leader and (size := sum(p.nbytes for p in full.parameters())) >= _LARGE_MODEL_BYTES:
-            logger.info(f"Each process builds the whole model ({format_memory_size(size)}), and then keeps its shard.")
+        with building_in_files(self._folder):
+            full = build_model(run.config.model, run.dataset, run.seed, replace(run.numerics, device=FLOAT32.device))
         return copy_without_weights(full), full.named_parameters(), None
 
     def create_journal(self, *args: Any, **options: Any) -> RunJournal:

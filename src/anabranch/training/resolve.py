@@ -37,7 +37,13 @@ from anabranch.objectives.numerics import FLOAT32
 from anabranch.strategies.declaration import rule_of
 from anabranch.strategies.one_process import OneProcess
 from anabranch.training import plans
-from anabranch.training.build import build_for_shapes, call_without_weights, is_building_on_meta, resolve_model
+from anabranch.training.build import (
+    build_for_shapes,
+    building_in_files,
+    call_without_weights,
+    is_building_on_meta,
+    resolve_model,
+)
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
 from anabranch.training.config.checks import check_minimums, check_resolved_config
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
@@ -78,9 +84,12 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     if config.model.description.shape and not is_building_on_meta() and resolve_device(config).training.device == "cpu":
         copies = 4 if config.training.optimizer in ("adam", "adamw") else 2  # weights, gradients, and any moments
         check_model_fits(config.model.description, config.layout.span, copies * max(1, count_local_ranks()))
-    if config.model.description.is_language_model and config.parallel.cut == "fsdp" and config.layout.span > 1:
-        return call_without_weights(partial(_resolve, config, dataset, cores, user_objects))
-    return _resolve(config, dataset, cores, user_objects)
+    choose_settings = partial(_resolve, config, dataset, cores, user_objects)
+    if config.parallel.cut != "fsdp" or config.layout.span == 1:
+        return choose_settings()
+    with building_in_files(None):
+        is_language_model = config.model.description.is_language_model
+        return call_without_weights(choose_settings) if is_language_model else choose_settings()
 
 
 def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObjects) -> ResolvedRun:

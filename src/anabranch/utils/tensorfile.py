@@ -68,6 +68,8 @@ def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder
             reserve_space(file.fileno(), size)  # a sparse file would end in SIGBUS when the folder fills up
         except OSError as error:
             raise storage_error(folder or Path(tempfile.gettempdir()), error) from error
+        if size and Path(alias := f"/proc/self/fd/{file.fileno()}").exists():  # This keeps no descriptor open.
+            return torch.from_file(alias, shared=True, size=length, dtype=dtype, device="cpu")
         return torch.from_numpy(np.memmap(file, np.uint8, "r+", shape=(size,))).view(dtype)
 
 
