@@ -62,6 +62,13 @@ def test_sharded_run_equals_the_unsharded_one(backend, folder, tmp_path):
     assert stored <= (3 * 2 + 3) * read_weights(tmp_path).nbytes
 
 
+@pytest.mark.parametrize("strategy", [["demo"], ["allreduce", "--compress", "powersgd"]])
+def test_simulated_backend_refuses_what_real_processes_would(strategy, folder, tmp_path, capsys):
+    command = ["train", str(folder / "tokens.npy"), "--model", MODEL, "--workers", "2", "--max-steps", "2", *FSDP]
+    assert main([*command, "--backend", "simulated", "--strategy", *strategy, "--out", str(tmp_path)]) == 2
+    assert "needs the full model" in " ".join(capsys.readouterr().err.split())
+
+
 @pytest.mark.usefixtures("warm_python")
 def test_stopped_run_resumes_on_any_number_of_processes(folder, tmp_path):
     start = ["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", "torch", "--eval-every", "3"]

@@ -25,6 +25,7 @@ from anabranch.comm.processes import open_session
 from anabranch.strategies import catalogue
 
 RANK = int(os.environ["RANK"])
+IS_PACKED = []
 CODECS = ["bf16", "int8", "fp4", "1bit", "topk:0.1", "powersgd:2"]
 
 
@@ -42,11 +43,24 @@ def take_counts(size):
     return counts
 
 
-def measure(strategy, dtype):
+class Float32Scale(nn.Module):
+    """A layer that stays in float32 inside a half-precision model, as norms and adapters often do."""
+
+    def __init__(self, width):
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(width))
+
+    def forward(self, x):
+        return (x.float() * self.scale).to(x.dtype)
+
+
+def measure(strategy, dtype, *, has_float32=False):
     """Return the counts at the start, in 8 steps, in step 9, and at a checkpoint, with the bytes sent in step 9."""
     gc.collect()
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(16))).to("cuda", dtype)
+    if has_float32:
+        model.insert(8, Float32Scale(256).cuda())
     model.register_buffer("constant", torch.ones(8, device="cuda"))
     size, x = sum(p.nbytes for p in model.parameters()), torch.randn(2, 256, device="cuda", dtype=dtype)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
@@ -78,6 +92,7 @@ def costs():
     return {
         "float32": {name: measure(name, torch.float32) for name in (*strategies, *others)},
         "bfloat16": {name: measure(name, torch.bfloat16) for name in strategies},
+        "mixed": {name: measure(name, torch.bfloat16, has_float32=True) for name in ("ddp", "allreduce", "diloco")},
     }
 
 
@@ -129,40 +144,74 @@ def buckets():
     return results
 
 
-def half_precision():
-    """Return the distance of `allreduce` from DDP in bfloat16, relative to the update."""
-    weights = []
-    for is_ddp in (True, False):
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).to("cuda", torch.bfloat16)
-        optimizer, start = torch.optim.SGD(model.parameters(), 0.5), flatten(model)
-        called = nn.parallel.DistributedDataParallel(model) if is_ddp else model
-        with nullcontext() if is_ddp else anabranch.spread(model, optimizer):
-            for x in torch.randn(3, 4, 8, generator=torch.Generator().manual_seed(RANK)):
-                optimizer.zero_grad()
-                called(x.to("cuda", torch.bfloat16)).square().mean().backward()
-                optimizer.step()
-        weights.append((flatten(model) - start).float())
-    return float((weights[0] - weights[1]).norm() / weights[0].norm())
-
-
-def offloaded_half_precision():
-    """Return the distance of `diloco` with `offload` from that without, in bfloat16, relative to the update."""
-    weights = []
-    for offload in (False, True):
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).to("cuda", torch.bfloat16)
-        optimizer, start = torch.optim.SGD(model.parameters(), 0.5), flatten(model)
-        with anabranch.spread(model, optimizer, "diloco", every=3, offload=offload) as replica:
-            for x in torch.randn(8, 4, 8, generator=torch.Generator().manual_seed(RANK)):
-                optimizer.zero_grad()
-                model(x.to("cuda", torch.bfloat16)).square().mean().backward()
-                optimizer.step()
+def train_half(strategy, *, has_float32=False, scales=False, **options):
+    """Return the update of a bfloat16 model under "ddp" or a strategy, which resumes from its state in every step."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).to("cuda", torch.bfloat16)
+    if has_float32:
+        model.insert(1, Float32Scale(8).cuda())
+    optimizer, start = torch.optim.SGD(model.parameters(), 0.5), flatten(model)
+    called = nn.parallel.DistributedDataParallel(model) if strategy == "ddp" else model
+    scaler = torch.amp.GradScaler(enabled=scales)
+    with nullcontext() if strategy == "ddp" else anabranch.spread(model, optimizer, strategy, **options) as replica:
+        for step, x in enumerate(torch.randn(8, 4, 8, generator=torch.Generator().manual_seed(RANK))):
+            optimizer.zero_grad()
+            loss = called(x.to("cuda", torch.bfloat16)).float().square().mean()
+            scaler.scale(loss * (torch.inf if scales and (step, RANK) == (2, 1) else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            if replica:
                 with replica.synchronized():
                     state = replica.state_dict()
+                    assert strategy != "allreduce" or torch.equal(state["weights"], flatten(model))
                 replica.load_state_dict(state)
-        weights.append((flatten(model) - start).float())
-    return float((weights[0] - weights[1]).norm() / weights[0].norm())
+    return (flatten(model) - start).float()
+
+
+def half_precision():
+    """Return the distances between runs that should agree, relative to the update."""
+    cases = {"bfloat16": {}, "mixed": {"has_float32": True}, "scaled": {"has_float32": True, "scales": True}}
+    pairs = {name: [train_half(each, **case) for each in ("ddp", "allreduce")] for name, case in cases.items()}
+    pairs["offload"] = [train_half("diloco", every=3, offload=offload) for offload in (False, True)]
+    return {name: float((first - second).norm() / first.norm()) for name, (first, second) in pairs.items()}
+
+
+def sharded_half_precision():
+    """Return the dtype in which `allreduce` keeps the weights of a sharded bfloat16 model."""
+    mesh = init_device_mesh("cuda", (2, 1), mesh_dim_names=("site", "shard"))
+    model = fully_shard(nn.Linear(8, 8).to("cuda", torch.bfloat16), mesh=mesh["shard"])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with anabranch.spread(model, optimizer, process_group=mesh.get_group("site")) as replica:
+        model(torch.ones(2, 8, device="cuda", dtype=torch.bfloat16)).sum().backward()
+        optimizer.step()
+        return sorted({str(x.dtype) for name, x in replica.state_dict().items() if name.startswith("weights")})
+
+
+class PackedRNN(nn.RNN):
+    """A layer that wants its weights in a buffer of their own, like cuDNN, which the emulator lacks."""
+
+    def flatten_parameters(self):
+        if (weights := list(self.parameters())) and weights[0].is_cuda:
+            parts = torch.cat([w.detach().flatten() for w in weights]).split([w.numel() for w in weights])
+            with torch.no_grad():
+                for weight, part in zip(weights, parts, strict=True):
+                    weight.set_(part.view_as(weight))
+
+    def forward(self, x):
+        if x.is_cuda:
+            IS_PACKED.append(self.weight_ih_l0.untyped_storage().nbytes() == sum(p.nbytes for p in self.parameters()))
+        return super().forward(x)[0][:, -1]
+
+
+def recurrent():
+    """Return whether each call under `fit` found its weights packed, and the difference from the CPU's weights."""
+    weights, data = [], (torch.randn(40, 3, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2)
+    for device in ("cpu", "cuda"):
+        torch.manual_seed(0)
+        model = nn.Sequential(PackedRNN(4, 5, batch_first=True), nn.Linear(5, 2))
+        anabranch.fit(model, data, epochs=2, batch_size=4, device=device, backend="torch", progress=False)
+        weights.append(flatten(model))
+    return {"packed": IS_PACKED, "difference": float((weights[0] - weights[1]).abs().max())}
 
 
 def fitting():

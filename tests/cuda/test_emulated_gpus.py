@@ -15,7 +15,7 @@ from anabranch.strategies import catalogue
 
 HERE = Path(__file__).parent
 ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")
-DTYPES = pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+DTYPES = pytest.mark.parametrize("dtype", ["float32", "bfloat16", "mixed"])
 
 pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not ENVIRONMENT, reason="run .ci/cuda")]
 
@@ -39,8 +39,8 @@ def run_scenarios(folder, ranks, names):
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
-    names = ["costs", "strategies", "half_precision", "offloaded_half_precision", "layouts", "shared_gpu"]
-    names += ["fitting", "sharded_checkpoint"]
+    names = ["costs", "strategies", "half_precision", "sharded_half_precision", "layouts", "shared_gpu"]
+    names += ["fitting", "sharded_checkpoint", "recurrent"]
     return run_scenarios(tmp_path_factory.mktemp("pair"), 2, names)
 
 
@@ -116,11 +116,22 @@ def test_three_ranks_equal_their_cpu_result(tmp_path):
 
 
 def test_offloading_a_bfloat16_model_changes_only_the_rounding(pair):
-    assert pair["offloaded_half_precision"] < 0.01
+    assert pair["half_precision"]["offload"] < 0.01
 
 
-def test_allreduce_in_bfloat16_equals_ddp(pair):
-    assert pair["half_precision"] == 0
+@pytest.mark.parametrize("case", ["bfloat16", "mixed", "scaled"])
+def test_allreduce_in_half_precision_equals_ddp(pair, case):
+    assert pair["half_precision"][case] == 0
+
+
+def test_allreduce_keeps_sharded_weights_in_their_dtype(pair):
+    assert pair["sharded_half_precision"] == ["torch.bfloat16"]
+
+
+def test_fit_packs_the_weights_of_recurrent_layers(pair):
+    assert len(pair["recurrent"]["packed"]) > 8
+    assert all(pair["recurrent"]["packed"])
+    assert pair["recurrent"]["difference"] < 1e-5
 
 
 def test_parameters_stay_aligned_and_cudnn_keeps_its_buffer(pair):

@@ -60,6 +60,14 @@ def make_in_place():
     return nn.Sequential(nn.Linear(4, 5), nn.ReLU(inplace=True), nn.Flatten(), nn.Linear(15, 2))
 
 
+def make_wide():
+    """Return a model for `module:function`. Sharding must never put its large layer into private memory."""
+    model = nn.Sequential(nn.Flatten(), nn.Linear(12, 512), nn.Tanh(), nn.Linear(512, 512), nn.Linear(512, 2))
+    if os.environ.get("IS_SHARDED"):
+        assert not model[3].weight.untyped_storage().resizable(), "the weights are not mapped from a file"
+    return model
+
+
 def make_grouped_adamw(module):
     groups = [[p for p in module.parameters() if p.requires_grad and p.dim() == dim] for dim in (1, 2)]
     return torch.optim.AdamW([{"params": groups[0], "weight_decay": 0}, {"params": groups[1]}], lr=0.01)
@@ -82,6 +90,7 @@ def list_cases(folder):
         "an outer optimizer": awkward | {"strategy": outer_adam, "optimizer": None},
         "recomputation": awkward | {"recompute": True},
         "a layer in place": {"model": make_in_place, "data": make_vectors(), "recompute": True},
+        "a function": {"model": "fsdp_ranks:make_wide", "data": make_vectors(), "epochs": 1, "batch_size": 20},
         "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 100},
         "transformer": language | {"model": TRANSFORMER, "eval_every": 2, "recompute": True},
         "gpt": language | {"model": "gpt:layers=1,width=10,heads=1,context=12"},
@@ -107,7 +116,9 @@ def flatten(module):
 
 
 def compare(options, parts, workers):
+    os.environ["IS_SHARDED"] = "1"
     sharded = train(options, backend="torch", model_parallel=parts, parallelism="fsdp")
+    del os.environ["IS_SHARDED"]
     if int(os.environ["RANK"]):
         return None
     whole = train(options, backend="simulated", workers=workers, recompute=False)

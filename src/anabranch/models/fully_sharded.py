@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_map_only
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.blocks import find_blocks
+from anabranch.models.flat import to_local
 from anabranch.models.meta import copy_without_weights, replace_parameters
 from anabranch.models.shard_layout import ShardedNetwork, ShardLayout, find_rows
 
@@ -165,7 +166,7 @@ class FullyShardedNetwork(ShardedNetwork):
     def _push(self) -> None:
         self._reshard()  # A unit that is still gathered would ignore the new weights.
         for sharded, values in zip(self.sharded, self.parameters(), strict=True):
-            if (shard := sharded.to_local()).data_ptr() != values.data_ptr():
+            if (shard := to_local(sharded)).data_ptr() != values.data_ptr():
                 shard.copy_(values)
 
     def _reshard(self) -> None:
@@ -224,7 +225,7 @@ def _is_sharded(unit: nn.Module) -> bool:
 @torch.no_grad()
 def _flatten_shards(parameters: list[DTensor]) -> list[Tensor]:
     """Return copies of the local shards that are views of one flat tensor. Shards without padding move into them."""
-    shards = [parameter.to_local() for parameter in parameters]
+    shards = [to_local(parameter) for parameter in parameters]  # The method would return other objects.
     if len({shard.dtype for shard in shards}) != 1:
         return [shard.clone() for shard in shards]  # The objective reports that it cannot train these.
     parts = torch.cat([shard.flatten() for shard in shards]).split_with_sizes([shard.numel() for shard in shards])

@@ -1,7 +1,7 @@
-"""Helpers that switch a module to evaluation mode and detect hooks on it."""
+"""Helpers that prepare a module for training or evaluation, and detect hooks on it."""
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
 import torch
@@ -19,8 +19,30 @@ def fixed_noise(network: nn.Module) -> AbstractContextManager[None]:
 @contextmanager
 def evaluating(network: nn.Module) -> Iterator[None]:
     """Temporarily put `network` in evaluation mode with a fixed random seed, so that its outputs are reproducible."""
-    with fixed_noise(network), eval_mode(network):
+    with fixed_noise(network), eval_mode(network), packing_weights(find_recurrent_layers(network)):
         yield
+
+
+def find_recurrent_layers(network: nn.Module) -> list[nn.RNNBase]:
+    """Return the LSTM, GRU and RNN layers of `network`."""
+    return [part for part in network.modules() if isinstance(part, nn.RNNBase)]
+
+
+@contextmanager
+def packing_weights(layers: Sequence[nn.RNNBase]) -> Iterator[None]:
+    """Keep the weights of recurrent `layers` in cuDNN's own layout for a block, and then move them back.
+
+    For views of a flat tensor, cuDNN would warn and make another copy in every call. Without cuDNN, nothing moves.
+    """
+    homes = [(p, p.data) for layer in layers for p in layer.parameters() if p.is_cuda and type(p) is nn.Parameter]
+    for layer in layers if homes else ():
+        layer.flatten_parameters()
+    moved = [(parameter, home) for parameter, home in homes if not parameter.is_set_to(home)]
+    try:
+        yield
+    finally:
+        for parameter, home in moved:
+            parameter.data = home.copy_(parameter.data)
 
 
 @contextmanager

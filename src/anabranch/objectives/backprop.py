@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_map_only
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models.flat import FlatParameters, split_into_views, trained_parameters
-from anabranch.models.modes import evaluating, has_hooks
+from anabranch.models.modes import evaluating, find_recurrent_layers, has_hooks, packing_weights
 from anabranch.models.state import CurrentBuffers, ModuleState
 from anabranch.objectives.base import (
     GradientReadyCallback,
@@ -107,6 +107,7 @@ class BackPropagation(Objective):
         self._uses_all = all(is_standard_layer(type(part)) for part in module.modules())
         self._noise = ModuleNoise(self._weights.device, seed)
         self._factors: LinearFactors | None = None
+        self._recurrent = find_recurrent_layers(module)
         # Small gradients are captured too. They would stay between the large ones, and fragment the heap.
         self._captured = range(len(self._parts) if len(self._weights) >= _MIN_CAPTURED else 0)
         self._steps_in_parts = True  # whether the last optimizer could do without the flat gradient
@@ -307,7 +308,8 @@ class BackPropagation(Objective):
         for parameter in self._parameters:
             parameter.grad = None  # Otherwise autograd would add to the previous gradient.
         device = "cpu" if self.weights.is_meta else self.weights.device.type
-        with torch.enable_grad(), self._noise.activate():
+        packing = packing_weights(self._recurrent) if self._recurrent else nullcontext()
+        with torch.enable_grad(), self._noise.activate(), packing:
             with torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed"):
                 output = outputs()
             if self._precision == "bf16-mixed":

@@ -19,7 +19,7 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import flat_parameters, is_dtensor
 from anabranch.models.meta import MetaWeights, batch_for_meta
-from anabranch.models.modes import fixed_noise
+from anabranch.models.modes import find_recurrent_layers, fixed_noise, packing_weights
 from anabranch.models.state import is_dense, preserving, state_tensors
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import is_only_loss
@@ -186,7 +186,7 @@ def run_trial_forward(
             outputs = [run_trial_forward(module, part, forward=forward) for part in batch.split(len(batch))]
             return tree_map(lambda *xs: torch.cat(xs) if isinstance(xs[0], Tensor) and xs[0].ndim else xs[0], *outputs)
     device = next((p.device for p in module.parameters()), batch.x.device)
-    with preserving_module_and_rng(module), torch.no_grad():
+    with preserving_module_and_rng(module), torch.no_grad(), packing_weights(find_recurrent_layers(module)):
         batch = _place_batch(batch, device)
         with _accepting_batches(device):
             return tree_map_only(Tensor, Tensor.clone, forward(batch) if forward else batch.through(module))

@@ -3,6 +3,7 @@
 import atexit
 import threading
 import time
+from functools import cache
 from typing import Any, Protocol, cast
 
 import torch
@@ -99,6 +100,21 @@ atexit.register(PROGRESS.stop)
 
 
 _MPI_DTYPES = frozenset({torch.float64, torch.float32, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8})
+
+
+MAX_BYTES = 2**31 - 8  # Open MPI has 32-bit counts, and some dtypes are sent as bytes.
+
+
+def as_mpi_message(x: Tensor) -> Any:
+    """Return the buffer of `x` for a send or a receive. One that MPI cannot count is one element of a long type."""
+    memory = as_mpi_buffer(x)
+    return memory if x.nbytes <= MAX_BYTES else [memory, 1, _make_long_type(x.nbytes)]
+
+
+@cache
+def _make_long_type(nbytes: int) -> MPI.Datatype:
+    starts = range(0, nbytes, MAX_BYTES)
+    return MPI.BYTE.Create_hindexed([min(MAX_BYTES, nbytes - start) for start in starts], list(starts)).Commit()
 
 
 def as_mpi_buffer(x: Tensor) -> NDArray[Any]:

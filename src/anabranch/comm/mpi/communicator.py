@@ -15,7 +15,7 @@ from anabranch.comm import checks as records
 from anabranch.comm.base import Feature, Json, Op, Request, RequestGroup, TimeSpent, Window
 from anabranch.comm.layout import are_slices_as_cheap
 from anabranch.comm.mapped import open_shared
-from anabranch.comm.mpi.buffers import as_mpi_buffer
+from anabranch.comm.mpi.buffers import MAX_BYTES, as_mpi_buffer, as_mpi_message
 from anabranch.comm.mpi.failures import Alarm, FailureTracker, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.mpi.messages import BlockedTime, ReceiveQueues, Receiver, start_sending, start_summing
@@ -78,11 +78,8 @@ class MpiReducer(OrderedReducer):
         self._comm.Allgatherv(MPI.IN_PLACE, _chunked_buffer(x, counts))
 
 
-_MAX_BYTES = 2**31 - 8  # Open MPI has 32-bit counts, and some dtypes are sent as bytes.
-
-
 def _split_for_mpi(x: Tensor) -> Sequence[Tensor]:
-    return [x] if x.nbytes <= _MAX_BYTES else torch.split(x.view(-1), _MAX_BYTES // x.itemsize)
+    return [x] if x.nbytes <= MAX_BYTES else torch.split(x.view(-1), MAX_BYTES // x.itemsize)
 
 
 P = ParamSpec("P")
@@ -177,7 +174,7 @@ class MpiCommunicator:
         checks.check_reduction(x, op)
         if reducer := self._nodes.find(x):
             reducer.reduce_scatter(x, counts, op)
-        elif x.nbytes > _MAX_BYTES:
+        elif x.nbytes > MAX_BYTES:
             self.allreduce(x, op)
         else:
             self._failures.guard_collective()
@@ -186,7 +183,7 @@ class MpiCommunicator:
     @_translate_errors
     def allgather_slices(self, x: Tensor, counts: Sequence[int]) -> None:
         """Fill `x` with each rank's slice of its own `x`. See `anabranch.comm.slices`."""
-        if (reducer := self._nodes.find(x)) is None and x.nbytes > _MAX_BYTES:
+        if (reducer := self._nodes.find(x)) is None and x.nbytes > MAX_BYTES:
             for rank in range(self.size):
                 self.broadcast(x[get_slice(counts, rank)], rank)
             return
@@ -219,7 +216,7 @@ class MpiCommunicator:
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
-        if out.nbytes > _MAX_BYTES:
+        if out.nbytes > MAX_BYTES:
             out.view(self.size, -1)[self.rank].copy_(x.view(-1))
             for rank, row in enumerate(out.view(self.size, -1)):
                 self.broadcast(row, rank)
@@ -268,9 +265,9 @@ class MpiCommunicator:
         """Send `x` to rank `to` and return once `x` can be reused. A large message blocks until it is received."""
         checks.check_send(x, self.rank, self.size, to, tag)
         if alarm := self._failures.alarm:
-            alarm.wait(self._comm.Isend(as_mpi_buffer(x), to, tag))
+            alarm.wait(self._comm.Isend(as_mpi_message(x), to, tag))
         else:
-            self._comm.Send(as_mpi_buffer(x), to, tag)
+            self._comm.Send(as_mpi_message(x), to, tag)
 
     @_translate_errors
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:

@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from anabranch.comm.checks import make_mismatch_error
-from anabranch.comm.mpi.buffers import PROGRESS, as_mpi_buffer
+from anabranch.comm.mpi.buffers import PROGRESS, as_mpi_buffer, as_mpi_message
 from anabranch.comm.mpi.failures import FailureTracker
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, ReceiveTimeout
@@ -114,7 +113,7 @@ class _PendingSend:
     """A non-blocking send that reads directly from the tensor `x`."""
 
     def __init__(self, comm: MPI.Comm, x: Tensor, to: int, tag: int) -> None:
-        self._memory = as_mpi_buffer(x)  # The buffer must stay alive until MPI has read it.
+        self._memory = as_mpi_message(x)  # The buffer must stay alive until MPI has read it.
         self._handle = comm.Isend(self._memory, to, tag)
 
     def test(self) -> bool:
@@ -232,9 +231,7 @@ def start_sending(
     return MpiRequest(_PendingSend(comm, x, to, tag), threading.Lock(), failures, blocked_time)
 
 
-def get_receive_buffer(
-    status: MPI.Status, source: int, out: Tensor
-) -> tuple[NDArray[Any] | None, CommunicationError | None]:
+def get_receive_buffer(status: MPI.Status, source: int, out: Tensor) -> tuple[Any, CommunicationError | None]:
     """Return the buffer in which to receive an MPI message meant for `out`, and a size-mismatch error or None.
 
     The error is None unless the size of the message differs from that of `out`. A mismatched message is received into a
@@ -243,7 +240,7 @@ def get_receive_buffer(
     """
     size = status.Get_elements(MPI.BYTE)  # Get_count is undefined for 2 GiB or more.
     if size == out.nbytes:
-        return as_mpi_buffer(out), None
+        return as_mpi_message(out), None
     if size == MPI.UNDEFINED:
         return None, make_mismatch_error(source, "more than MPI can count", out)
     scratch = torch.empty(-(-size // 8), dtype=torch.int64)  # Wide elements stay below MPI 3's limit of 2^31 elements.

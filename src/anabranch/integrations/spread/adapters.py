@@ -19,6 +19,7 @@ from torch.optim import SGD, Optimizer
 from anabranch.comm.base import Communicator
 from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
 from anabranch.models.flat import FlatParameters, is_dtensor, to_local
+from anabranch.models.modes import find_recurrent_layers
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
@@ -156,7 +157,7 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
 
 def find_cudnn_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
     """Return the indices of the `parameters` of recurrent layers on a GPU, which cuDNN keeps in a buffer of its own."""
-    recurrent = {id(p) for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters()}
+    recurrent = {id(p) for part in find_recurrent_layers(module) for p in part.parameters()}
     return {index for index, parameter in enumerate(parameters) if parameter.is_cuda and id(parameter) in recurrent}
 
 
@@ -330,7 +331,8 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
     `_step_supports_amp_scaling`. This context turns that test into a hook, without changing its result.
     """
     previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
-    setattr(optimizer, _ATTRIBUTE, _HookedFlag(hook, value=is_fused(optimizer)))
+    earlier = flag.hooks if isinstance(flag := previous.get(_ATTRIBUTE), _HookedFlag) else ()
+    setattr(optimizer, _ATTRIBUTE, _HookedFlag((*earlier, hook), value=is_fused(optimizer)))
     try:
         yield
     finally:
@@ -339,13 +341,14 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
 
 
 class _HookedFlag:
-    def __init__(self, hook: Callable[[ScalerStep], None], *, value: bool) -> None:
-        self._hook, self._value = hook, value
+    def __init__(self, hooks: Sequence[Callable[[ScalerStep], None]], *, value: bool) -> None:
+        self.hooks, self._value = hooks, value
 
     def __bool__(self) -> bool:
         caller = sys._getframe(1)
         if caller.f_code.co_name == "step" and isinstance(scaler := caller.f_locals.get("self"), GradScaler):
-            self._hook(ScalerStep(scaler, caller.f_locals["optimizer"], self._value))
+            for hook in self.hooks:
+                hook(ScalerStep(scaler, caller.f_locals["optimizer"], self._value))
         return self._value
 
     def __reduce__(self) -> tuple[Any, ...]:

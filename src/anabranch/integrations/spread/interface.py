@@ -19,7 +19,8 @@ from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.integrations.spread.arguments import check_examples, check_optimizers, group_parameters, resolve_strategy
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
-from anabranch.integrations.spread.runner import Runner, Setup
+from anabranch.integrations.spread.runner import Setup
+from anabranch.integrations.spread.runner_group import RunnerGroup
 from anabranch.integrations.spread.wrappers import (
     BufferBroadcast,
     LoadHook,
@@ -91,7 +92,7 @@ def spread(
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
-            at least float32.
+            at least float32, except that NCCL averages the gradients of "allreduce" in their own dtypes.
         optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
             disjoint parameters, each of which runs the strategy on its own parameters.
         strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
@@ -238,10 +239,11 @@ class Spread:
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site
         )
         with torch.no_grad():
-            self._runners = [
-                Runner(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
+            self._groups = [
+                RunnerGroup(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
                 for number, parameters in enumerate(group_parameters(module, setup.optimizers))
             ]
+        self._runners = [runner for group in self._groups for runner in group.runners]
         self._sharded = [] if site is None else self._describe_sharded_states(site)
         self._state = ModuleState(module, [runner.flat for runner in self._runners])
         self._undo = undo.pop_all()
@@ -344,8 +346,8 @@ class Spread:
             scaler: The loop's `GradScaler`, if it has one. Call its `unscale_` first.
         """
         selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
-        for runner, candidate in zip(self._runners, self._setup.optimizers, strict=True):
-            if candidate in selected and not self._finished:
+        for group, candidate in zip(self._groups, self._setup.optimizers, strict=True):
+            for runner in group.runners if candidate in selected and not self._finished else ():
                 runner.average_gradients(scaler)
 
     @with_default_modes
@@ -362,8 +364,8 @@ class Spread:
         self._reshard()
         state = {_HEADER: self._make_header()}
         with torch.no_grad():
-            for number, runner in enumerate(self._runners):
-                entries = self._sharded[number].export(runner.state()) if self._site else runner.state()
+            for number, group in enumerate(self._groups):
+                entries = self._sharded[number].export(group.state()) if self._site else group.state()
                 state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
             tensors = _clone(self._get_local_tensors())
             tensors = self._site.distribute_state(tensors) if self._site else tensors
@@ -381,7 +383,7 @@ class Spread:
             UsageError: Only some ranks call this method, or a state was saved by another rank or shard, or with a
                 different strategy, module or number of optimizers.
         """
-        prefixes = [_get_key_prefix(number) for number in range(1, len(self._runners))]
+        prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
         first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
         runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
         problem = ""
@@ -405,7 +407,7 @@ class Spread:
     def _make_header(self) -> Tensor:
         """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
         version = STATE_FORMAT if self._site else _UNSHARDED_FORMAT
-        fields = {"format": version, "strategy": self._name, "optimizers": len(self._runners)}
+        fields = {"format": version, "strategy": self._name, "optimizers": len(self._groups)}
         text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
         header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
         return pad_json(header, len(extra_state.encode(_HEADER, fields)))
@@ -421,10 +423,10 @@ class Spread:
                 f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
                 "Anabranch."
             )
-        if header and (header["strategy"], header["optimizers"]) != (self._name, len(self._runners)):
+        if header and (header["strategy"], header["optimizers"]) != (self._name, len(self._groups)):
             raise UsageError(
                 f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
-                f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
+                f"but this loop uses {self._name} and {len(self._groups)}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
         if (header.get("format") == STATE_FORMAT) != bool(self._site):
@@ -435,6 +437,8 @@ class Spread:
             )
         if self._site:
             runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]
+        pairs = zip(self._groups, runner_states, strict=True)
+        runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
         rank, size = header.get("rank", (self.rank, self.size))
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
             runner.check_state(runner_state)

@@ -104,10 +104,19 @@ class _SwappedWeights(NamedTuple):
 class Runner:
     """Driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
 
-    `number` is the index of that optimizer in `setup.optimizers`. Construction is collective.
+    `number` is the index of that optimizer in `setup.optimizers`. `covered` are those of its parameters that have this
+    runner or another. Construction is collective.
     """
 
-    def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
+    def __init__(
+        self,
+        setup: Setup,
+        number: int,
+        parameters: Mapping[str, nn.Parameter],
+        strategy: Strategy,
+        *,
+        covered: Sequence[nn.Parameter] = (),
+    ) -> None:
         self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
         self._optimizer = setup.optimizers[number]
         self._built_in = bool(catalogue.name_of(strategy))
@@ -124,7 +133,7 @@ class Runner:
         self.flat = FlatParameters(
             list(parameters.values()),
             master=True,
-            keeps_half=self._built_in and self._is_stateless and self._uses_nccl,
+            keeps_half=keeps_dtype(strategy, setup.comm, device),
             fixed=find_cudnn_parameters(setup.module, list(parameters.values())),
             on_host=on_host,
         )
@@ -132,7 +141,7 @@ class Runner:
         if self._site:
             self._comm = self._site.wrap(self._comm, parameters, capabilities.exchange.codec)
             check_runs_on_parts(capabilities.exchange, self._comm)
-        self._ids = {id(p) for p in self.flat.parameters}
+        self._ids = {id(p) for p in (*self.flat.parameters, *covered)}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
         self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
@@ -569,6 +578,13 @@ class Runner:
 
     def _iter_optimized(self) -> Iterator[Tensor]:
         return (p for group in self._optimizer.param_groups for p in group["params"])
+
+
+def keeps_dtype(strategy: Strategy, comm: Communicator, device: torch.device) -> bool:
+    """Return whether `strategy` only has NCCL average the gradients, and so needs no float32 copy of the weights."""
+    capabilities = capabilities_of(strategy)
+    is_plain = capabilities.averages_gradients and capabilities.exchange.codec == NONE
+    return bool(catalogue.name_of(strategy)) and is_plain and device.type == getattr(comm, "reduces_on", None)
 
 
 def _is_check_step(step: int) -> bool:

@@ -9,7 +9,7 @@ from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
-from anabranch.strategies.declaration import Capabilities, capabilities_of
+from anabranch.strategies.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, TrainingOptions
@@ -74,6 +74,7 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     _check_model_parallelism(config)
     if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
         _check_fsdp(config)
+        _check_runs_on_shards(config, strategy)
     if config.model.description.kind != "dbn":
         check_penalty(options.penalty)
         return
@@ -299,6 +300,17 @@ def _check_fsdp(config: Config) -> None:
         raise UsageError(
             f"{fsdp} needs one process for each of the {config.layout.ranks} shards of all workers, but there are "
             f"{config.layout.processes}. Start {config.layout.ranks}, or use fewer workers."
+        )
+
+
+def _check_runs_on_shards(config: Config, strategy: Strategy) -> None:
+    """Reject a strategy that needs the full model, also where FSDP is only simulated. The real run would fail."""
+    exchange = capabilities_of(strategy).exchange
+    is_unused_codec = config.layout.workers == 1 and exchange.needs_full_model == exchange.codec
+    if config.parallel.split != 1 and exchange.needs_full_model not in ("", OUTER_OPTIMIZER) and not is_unused_codec:
+        raise UsageError(
+            f"{flag('cut', 'fsdp')} cannot be combined with {exchange.needs_full_model}, which needs the full model on "
+            f"each rank. Choose another, or remove {flag('cut')} and {flag('split')}."
         )
 
 

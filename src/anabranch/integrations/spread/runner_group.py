@@ -1,0 +1,52 @@
+"""The runners of one optimizer: usually one, or one for each dtype if gradients are sent in their own dtypes."""
+
+from collections.abc import Iterator, Mapping
+from functools import reduce
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.integrations.spread.runner import EDITS, Runner, Setup, keeps_dtype
+from anabranch.strategies import Strategy
+
+
+class RunnerGroup:
+    """The runners of `strategy` on the `parameters` of optimizer `number`. Construction is collective.
+
+    Their joint state is that of one runner with all parameters, so a checkpoint does not depend on the devices.
+    """
+
+    def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
+        self._parameters = list(parameters.values())
+        groups = [parameters]
+        if not setup.site and keeps_dtype(strategy, setup.comm, self._parameters[0].device):
+            dtypes = dict.fromkeys(p.dtype for p in self._parameters)
+            groups = [{name: p for name, p in parameters.items() if p.dtype == dtype} for dtype in dtypes]
+        self.runners = [Runner(setup, number, group, strategy, covered=self._parameters) for group in groups]
+
+    def state(self) -> dict[str, Tensor]:
+        """Return a host copy of the weights and of the strategy's state, without communicating."""
+        states = [runner.state() for runner in self.runners]
+        if len(states) == 1:
+            return states[0]
+        dtype = reduce(torch.promote_types, (p.dtype for p in self._parameters), torch.float32)
+        weights = torch.empty(sum(p.numel() for p in self._parameters), dtype=dtype, device="cpu")
+        for state, parts in zip(states, self._iter_parts(weights), strict=True):
+            torch._foreach_copy_(parts, state["weights"].split_with_sizes([len(part) for part in parts]))
+        return states[0] | {"weights": weights, EDITS: torch.stack([state[EDITS] for state in states]).amax(0)}
+
+    def split_state(self, state: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:
+        """Return each runner's part of `state`. They lack the weights if those do not fit the parameters."""
+        if len(self.runners) == 1:
+            return [state]
+        rest = {name: x for name, x in state.items() if name != "weights"}
+        if "weights" not in state or state["weights"].shape != (sum(p.numel() for p in self._parameters),):
+            return [rest] * len(self.runners)
+        pairs = zip(self.runners, self._iter_parts(state["weights"]), strict=True)
+        return [rest | {"weights": torch.cat(parts).to(runner.flat.weights.dtype)} for runner, parts in pairs]
+
+    def _iter_parts(self, weights: Tensor) -> Iterator[list[Tensor]]:
+        """Yield for each runner the slices of the joint `weights` [P] that belong to its parameters."""
+        parts = weights.split_with_sizes([p.numel() for p in self._parameters])
+        by_parameter = dict(zip(self._parameters, parts, strict=True))
+        return ([by_parameter[p] for p in runner.flat.parameters] for runner in self.runners)
