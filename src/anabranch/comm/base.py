@@ -19,6 +19,7 @@ A communicator may also have the optional members below. If a member is missing 
     native          whether sums use the library's own allreduce         False
     start_allreduce function that starts a non-blocking allreduce        `allreduce`, which blocks
     background_sums whether it sums in rank order, in another thread     False
+    has_long_link   whether a round trip is slow (see `long_link.py`)    False
 
 Access them through the functions in this module, which apply the defaults. A wrapper should forward these members.
 `anabranch.comm.slices` describes the optional methods `reduce_scatter` and `allgather_slices`.
@@ -37,6 +38,9 @@ from anabranch.utils.platforms import SIGKILL, signal_self
 
 Op = Literal["sum", "mean", "max", "min"]
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
+
+SIZED_TAGS = range(32_000, 32_003)
+"""Tags of `isend` and `irecv` that promise equal sizes on both sides, which saves a round trip on a long link."""
 
 
 class Feature(enum.Enum):
@@ -334,6 +338,11 @@ def start_allreduce(comm: Communicator, x: Tensor, op: Op = "sum") -> Request:
 def sums_in_background(comm: Communicator) -> bool:
     """Return whether `start_allreduce` sums float32 and float64 in rank order while this rank computes."""
     return bool(getattr(comm, "background_sums", False))
+
+
+def has_long_link(comm: Communicator) -> bool:
+    """Return whether round trips are slow, so that receives should start long before their messages are sent."""
+    return bool(getattr(comm, "has_long_link", False))
 
 
 def split_by_node(comm: Communicator) -> Communicator:

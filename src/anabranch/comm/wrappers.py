@@ -100,6 +100,11 @@ class Around(ABC):
         return base.is_native(self._comm)
 
     @property
+    def has_long_link(self) -> bool:
+        """Whether round trips between the ranks are slow."""
+        return base.has_long_link(self._comm)
+
+    @property
     def background_sums(self) -> bool:
         """Whether `start_allreduce` sums in rank order while this rank computes."""
         return hasattr(self, "start_allreduce") and base.sums_in_background(self._comm)

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from statistics import median
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -17,6 +17,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.cli.diagnostics.facts import Finding, note, ok, problem
+from anabranch.cli.diagnostics.link_check import measure_link
+from anabranch.comm.processes import open_session
+from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.interface import spread
 from anabranch.utils import gpus
@@ -54,6 +57,10 @@ def iter_findings(width: int | None = None) -> Iterator[Finding]:
             yield ok("ranks", f"{ranks} on {gpus.name(device)}, NCCL, torch {torch.__version__}")
         else:
             yield note("ranks", f"{ranks} on CPUs, Gloo", "To check GPUs, use a CUDA build of torch on their machine.")
+        with open_session("torch", timeout=_TIMEOUT.total_seconds()) as comm:
+            link = measure_link(cast(TorchCommunicator, comm))
+        if link:
+            yield link
         run, reference = (_run_data_parallel(device, width, ddp=ddp) for ddp in (False, True))
         yield _compare("allreduce", "DDP", run, reference)
         sharded, reference = (_run_diloco(device, width, is_reference=each) for each in (False, True))

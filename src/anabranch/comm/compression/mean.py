@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, RequestGroup, exchanges_directly
+from anabranch.comm.base import SIZED_TAGS, Communicator, Request, RequestGroup, exchanges_directly, has_long_link
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
 from anabranch.comm.compression.device_bucket import DeviceBucket
@@ -30,7 +30,7 @@ BUCKET = BLOCK  # Elements in the smallest bucket.
 _MIN_BUCKETS, _MAX_BLOCKS = 8, 32  # Long tensors get buckets of several blocks, to pay for fewer messages.
 _MAX_META_BUCKETS = 32  # A meta tensor with more gets `_MIN_BUCKETS`, so that a large model is simulated quickly.
 _BUNDLES = 8
-_TO_SERVER, _TO_ALL = 110, 111  # Message tags.
+_TO_SERVER, _TO_ALL = SIZED_TAGS[:2]  # Message tags.
 _NOTHING = torch.empty(0, device="cpu")
 _META_BYTES = torch.empty(2**60, dtype=torch.uint8, device="meta")
 
@@ -78,6 +78,9 @@ class BucketedMean:
         """Replace the flat tensor `x` with its mean over all ranks. Collective."""
         if self._shared:
             self._shared(x, self.error)
+        elif has_long_link(self._comm):
+            self.begin(x)
+            self.finish()
         else:
             self.mark_ready(x, 0, len(x))
             self.finish()
@@ -103,6 +106,9 @@ class BucketedMean:
 
     def begin(self, x: Tensor) -> None:
         """Start sending all buckets of the flat tensor `x`, without blocking."""
+        for bucket in self._buckets if has_long_link(self._comm) else ():
+            if isinstance(bucket, _Bucket):
+                bucket.expect(x)
         for bucket in self._buckets:
             bucket.begin(x, self.error)
 
@@ -156,13 +162,22 @@ class _Bucket:
         self._rows: dict[int, Tensor] = {}  # The other ranks' values for this rank's chunk.
         self._sending: list[Request] = []
         self._row_receives: Request | None = None  # Receives for this rank's chunk, or None once the chunk is averaged.
-        self._mean_receives = RequestGroup(())
+        self._mean_receives: Request | None = None
 
     @cached_property
     def _chunks(self) -> list[tuple[slice, ...]]:
         """The chunks of each rank."""
         blocks = split_into_blocks(self.start, self.stop) if self._codec else [(self.start, self.stop)]
         return list(zip(*(split_into_chunks(*block, self._comm.size) for block in blocks), strict=True))
+
+    def expect(self, x: Tensor) -> None:
+        """Start the receives of both rounds before `begin`, so that no message waits for its receiver to ask for it."""
+        self._x = x
+        self._receive_rows()
+        self._messages = {
+            rank: self._allocate(rank) if self._codec else x[self._chunks[rank][0]] for rank in self._peers
+        }
+        self._receive_means()
 
     def begin(self, x: Tensor, error: Tensor) -> None:
         """Start averaging this bucket by sending each chunk of `x` to the rank responsible for it.
@@ -173,8 +188,17 @@ class _Bucket:
         for rank in self._peers:
             self._messages[rank] = self._encode(self._iter_values(rank), rank)
             self._sending.append(comm.isend(self._messages[rank], rank, _TO_SERVER))
+        if self._row_receives is None:
+            self._receive_rows()
+
+    def _receive_rows(self) -> None:
+        comm = self._comm
         self._rows = {rank: self._allocate(comm.rank) for rank in self._peers}
         self._row_receives = RequestGroup([comm.irecv(row, rank, _TO_SERVER) for rank, row in self._rows.items()])
+
+    def _receive_means(self) -> None:
+        # A peer replies only after it has received all of this rank's values, so its reply can overwrite them.
+        self._mean_receives = RequestGroup([self._comm.irecv(self._messages[r], r, _TO_ALL) for r in self._peers])
 
     def try_serve(self) -> bool:
         """Do this rank's share of the averaging if its inputs have arrived, and return whether that share is done."""
@@ -190,10 +214,11 @@ class _Bucket:
 
     def wait_for_means(self) -> None:
         """Wait for the averaged chunks from the other ranks, and decompress them into the tensor being averaged."""
-        self._mean_receives.wait()
+        if self._mean_receives is not None:
+            self._mean_receives.wait()
         self._decode()
         RequestGroup(self._sending).wait()
-        self._x, self._messages, self._sending, self._mean_receives = _NOTHING, {}, [], RequestGroup(())
+        self._x, self._messages, self._sending, self._mean_receives = _NOTHING, {}, [], None
 
     def _iter_values(self, rank: int) -> Iterator[Tensor]:
         for chunk in self._chunks[rank]:
@@ -209,8 +234,8 @@ class _Bucket:
         comm, messages = self._comm, self._messages
         messages[comm.rank] = self._encode(self._average_rows(), comm.rank)
         self._sending += [comm.isend(messages[comm.rank], rank, _TO_ALL) for rank in self._peers]
-        # A peer replies only after it has received all of this rank's values, so its reply can overwrite them.
-        self._mean_receives = RequestGroup([comm.irecv(messages[rank], rank, _TO_ALL) for rank in self._peers])
+        if self._mean_receives is None:
+            self._receive_means()
         self._rows, self._row_receives = {}, None
 
     def _average_rows(self) -> Iterator[Tensor]:
@@ -225,7 +250,7 @@ class _Bucket:
         """Return the message that carries the `values` for the chunks of `rank`."""
         if not self._codec:
             return next(values)
-        message = self._allocate(rank)
+        message = self._messages[rank] if rank in self._messages else self._allocate(rank)
         for chunk, part, value in zip(self._chunks[rank], self._split(message, rank), values, strict=True):
             self._codec.encode(value, self._error[chunk], part)
         return message

@@ -16,11 +16,12 @@ from torch._C._distributed_c10d import PrefixStore, Store, Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import CompletedRequest, Feature, Json, Op, Request, TimeSpent, Window
+from anabranch.comm.base import SIZED_TAGS, CompletedRequest, Feature, Json, Op, Request, TimeSpent, Window
 from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.layout import are_slices_as_cheap
+from anabranch.comm.long_link import choose_connections, read_connections
 from anabranch.comm.mapped import get_machine_id, open_shared
-from anabranch.comm.nodes import NodeReducers
+from anabranch.comm.nodes import NodeReducers, get_node_id
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.slices import get_slice
 from anabranch.comm.torch.group import (
@@ -33,6 +34,7 @@ from anabranch.comm.torch.group import (
     make_group,
     run_rendezvous,
 )
+from anabranch.comm.torch.link import SMALL_BYTES, GlooLink, measure_round_trip
 from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
@@ -101,6 +103,8 @@ class _ProcessState:
         rendezvous: Result of the rendezvous, or None for a standalone process.
         router: Router for point-to-point messages, or None if there is only one rank.
         machines: Machine ID of each global rank.
+        nodes: Node ID of each global rank. Unlike machines, nodes tell network namespaces apart.
+        connections: Number of connections between nodes that the user has set, or None to measure the round trip.
         start_time: Monotonic time at creation.
         blocked_seconds: Seconds spent blocked in communication.
         communicators: Communicators that hold a Gloo group.
@@ -109,6 +113,8 @@ class _ProcessState:
     rendezvous: Rendezvous | None
     router: MessageRouter | None
     machines: tuple[int, ...] = (0,)
+    nodes: tuple[int, ...] = (0,)
+    connections: int | None = 0
     start_time: float = field(default_factory=time.monotonic)
     blocked_seconds: float = 0.0
     communicators: WeakSet["TorchCommunicator"] = field(default_factory=WeakSet)
@@ -162,12 +168,43 @@ class TorchCommunicator:
         self._process, self._name = process, name
         self._splits = 0
         self._membership = Group(_hash_name(name), members)
+        self._link: GlooLink | None = None
         if self.size > 1:
             assert process.rendezvous is not None
             self._group = make_group(process.rendezvous, name, rank, self.size)
             process.communicators.add(self)
             self._reducer = GlooReducer(self._group)
-            self._nodes = NodeReducers(self, GlooChannel(self._group), slow_messages=True)
+            if connections := self._choose_connections():
+                group = make_group(process.rendezvous, f"{name} link", rank, self.size, connections)
+                self._link = GlooLink(group, connections)
+            self._nodes = NodeReducers(self, self._link or GlooChannel(self._group), slow_messages=True)
+
+    @_translate_errors
+    def _choose_connections(self) -> int:
+        """Return the number of connections for a long link between these ranks, or 0 if they have none. Collective."""
+        process = self._process
+        if len(set(self.nodes)) == 1:
+            return 0
+        if process.connections is not None:
+            return process.connections
+        connections = torch.tensor([choose_connections(self.measure_round_trip())], device="cpu")
+        self._reducer.allreduce(connections, "max")
+        return int(connections)
+
+    @property
+    def nodes(self) -> list[int]:
+        """The ID of each rank's node."""
+        return [self._process.nodes[member] for member in self._membership.members]
+
+    @_translate_errors
+    def measure_round_trip(self) -> float:
+        """Return the seconds of a round trip to this rank's most distant peer. Collective over two or more ranks."""
+        return measure_round_trip(self._group)
+
+    @property
+    def has_long_link(self) -> bool:
+        """Whether round trips between the ranks are slow."""
+        return self._link is not None
 
     @classmethod
     def world(cls, user_group: dist.ProcessGroup | None = None, timeout: float | None = None) -> "TorchCommunicator":
@@ -180,16 +217,21 @@ class TorchCommunicator:
         Raises:
             UsageError: The ranks cannot connect to each other.
         """
-        rendezvous, name = run_rendezvous(user_group, timeout), "world"
+        connections, rendezvous, name = read_connections(), run_rendezvous(user_group, timeout), "world"
         rank, size = rendezvous.rank, rendezvous.size
         if size == 1:
             return cls(_ProcessState(rendezvous, None), name, (0,), 0)
         # The router always has a receive pending, which must not time out while no messages are sent.
         group = make_group(replace(rendezvous, timeout=None), f"{name} messages", rank, size)
-        machines = torch.empty(size, dtype=torch.int64)
-        group._allgather_base(machines, torch.tensor([_hash_name(get_machine_id())])).wait()
-        process = _ProcessState(rendezvous, MessageRouter(group, timeout), tuple(machines.tolist()))
+        table = torch.empty(size, 3, dtype=torch.int64)
+        row = [_hash_name(get_machine_id()), get_node_id(), -1 if connections is None else connections]
+        group._allgather_base(table.view(-1), torch.tensor(row)).wait()
+        machines, nodes, settings = map(tuple, table.T.tolist())
+        connections = None if max(settings) < 0 else max(settings)  # The ranks must agree.
+        process = _ProcessState(rendezvous, MessageRouter(group, timeout), machines, nodes, connections)
         world = cls(process, name, tuple(range(size)), rank)
+        if not world.has_long_link:  # Then no part of it needs to measure.
+            process.connections = 0
         world.user_group = user_group
         return world
 
@@ -213,6 +255,8 @@ class TorchCommunicator:
         first_reason = self._process.router.fail(reason) if self._process.router else reason
         for comm in self._process.communicators:
             disconnect(comm._group)
+            if comm._link:
+                disconnect(comm._link.group, comm._link.connections)
         self._destroy_groups()
         return first_reason
 
@@ -225,6 +269,7 @@ class TorchCommunicator:
         while self._process.communicators:
             comm = self._process.communicators.pop()
             del comm._group, comm._reducer, comm._nodes
+            comm._link = None
 
     def clock(self) -> float:
         """Return the wall-clock seconds since this process created its initial communicator."""
@@ -249,7 +294,7 @@ class TorchCommunicator:
         if self.size == 1:
             reduce_in_order([x], op, x)
         elif x.numel():
-            (self._nodes.find(x) or self._reducer).allreduce(x.view(-1), op)
+            (self._nodes.find(x) or self._link or self._reducer).allreduce(x.view(-1), op)
 
     @_translate_errors
     def reduce_scatter(self, x: Tensor, counts: Sequence[int], op: Op = "sum") -> None:
@@ -272,7 +317,7 @@ class TorchCommunicator:
 
     def prefers_slices(self) -> bool:
         """Return whether `reduce_scatter` and `allgather_slices` send no more than `allreduce`. Collective."""
-        return self.size == 1 or are_slices_as_cheap(self._nodes.shape)
+        return self.size == 1 or (not self._link and are_slices_as_cheap(self._nodes.shape))
 
     def add_waiting(self, seconds: float) -> None:
         """Count `seconds` that this rank has waited for others outside the communicator as waiting time."""
@@ -292,7 +337,7 @@ class TorchCommunicator:
     @property
     def background_sums(self) -> bool:
         """Whether `start_allreduce` leaves sums to Gloo's threads. With two ranks, their order cannot matter."""
-        return self.size == 2
+        return self.size == 2 and not self._link
 
     def start_allreduce(self, x: Tensor, op: Op = "sum") -> Request:
         """Start reducing `x` over all ranks in place. This blocks unless Gloo's own sum gives the same bits."""
@@ -324,6 +369,8 @@ class TorchCommunicator:
     def _allgather(self, x: Tensor, out: Tensor) -> None:
         if self.size == 1:
             out.view(-1).copy_(x.view(-1))
+        elif self._link and 0 < x.nbytes <= SMALL_BYTES:
+            out.view(self.size, -1).copy_(self._link.gather_small(x.view(-1)))
         else:
             self._group._allgather_base(as_bytes(out), as_bytes(x)).wait()
 
@@ -333,7 +380,9 @@ class TorchCommunicator:
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
         checks.check_memory(x)
-        if self.size > 1:
+        if self._link and x.numel():
+            self._link.broadcast(as_bytes(x), root)
+        elif self.size > 1:
             self._group.broadcast(as_bytes(x), root).wait()
 
     @_translate_errors
@@ -393,6 +442,10 @@ class TorchCommunicator:
     @_translate_errors
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
+        if self._link and tag in SIZED_TAGS:
+            checks.check_send(x, self.rank, self.size, to, tag)
+            checks.check_memory(x)
+            return _LinkRequest(self, self._link.isend(x, to, tag))
         works = self._send(x, to, tag)
         assert self._process.router is not None
         return GlooSendRequest(self._process.router, works, self._membership)
@@ -402,6 +455,8 @@ class TorchCommunicator:
         """Start a non-blocking receive from rank `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         checks.check_memory(out)
+        if self._link and tag in SIZED_TAGS:
+            return _LinkRequest(self, self._link.irecv(out, source, tag))
         assert self._process.router is not None
         return self._process.router.post_receive(out, (self._membership.members[source],), self._membership, tag)
 
@@ -488,6 +543,19 @@ class TorchCommunicator:
         checks.check_memory(x)
         assert self._process.router is not None
         return self._process.router.start_sending(x, self._membership.members[to], self._membership, tag)
+
+
+class _LinkRequest:
+    """A transfer over the long link of `comm`, whose errors and waits count as those of its other operations."""
+
+    def __init__(self, comm: TorchCommunicator, request: Request) -> None:
+        self._comm, self._request = comm, request
+
+    def done(self) -> bool:
+        return _translate_errors(lambda _: self._request.done())(self._comm)
+
+    def wait(self) -> None:
+        _translate_errors(lambda _: self._request.wait())(self._comm)
 
 
 def _hash_name(name: str) -> int:

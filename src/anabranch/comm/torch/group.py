@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
 from ipaddress import ip_address
+from itertools import cycle, islice
 from typing import Any, Protocol, cast
 
 import torch
@@ -189,7 +190,7 @@ class ProcessGroup(Protocol):
         """Send the single tensor in `tensors` to rank `to`."""
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> Work:
-        """Receive into the single tensor in `tensors`, which must have the size of the message."""
+        """Receive into the single tensor in `tensors`, which must have at least the size of the message."""
 
     def _allgather_base(self, out: Tensor, x: Tensor) -> Work:
         """Concatenate all ranks' `x` into `out`."""
@@ -198,15 +199,19 @@ class ProcessGroup(Protocol):
         """Send one chunk of `x` to each rank and receive one from each into `out`, with the specified chunk sizes."""
 
 
-def make_group(connection: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
-    """Create the Gloo process group `name`, with this process as `rank` of `size`. Collective among its members."""
+def make_group(connection: Rendezvous, name: str, rank: int, size: int, connections: int | None = None) -> ProcessGroup:
+    """Create the Gloo process group `name`, with this process as `rank` of `size`. Collective among its members.
+
+    Any two ranks get `connections` connections, which use the network interfaces in turn. Default: one per interface.
+    """
     gloo: Any = ProcessGroupGloo
     options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
     options._timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
     try:
-        options._devices = [
-            gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface
-        ] or [gloo.create_device(hostname=connection.address) if connection.address else gloo.create_default_device()]
+        devices = [gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface] or [
+            gloo.create_device(hostname=connection.address) if connection.address else gloo.create_default_device()
+        ]
+        options._devices = list(islice(cycle(devices), connections or len(devices)))
         return cast(ProcessGroup, gloo(PrefixStore(name, connection.store), rank, size, options))
     except RuntimeError as error:
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
@@ -221,12 +226,14 @@ def has_backend(user_group: dist.ProcessGroup, device: torch.device) -> bool:
     return device.type in {entry.partition(":")[0] for entry in dist.get_backend_config(user_group).split(",")}
 
 
-def disconnect(group: ProcessGroup) -> None:
+def disconnect(group: ProcessGroup, connections: int | None = None) -> None:
     """Close the connections of `group`, which wakes all ranks that are blocked in it.
 
     Gloo closes a connection only after a timeout, so this posts receives that time out immediately.
+    `connections` is that of `make_group`.
     """
-    for device in range(len(os.environ.get(INTERFACES, "").split(","))):  # Gloo maps tags to devices round-robin.
+    # Gloo maps tags to connections round-robin.
+    for device in range(connections or len(os.environ.get(INTERFACES, "").split(","))):
         for peer in set(range(group.size())) - {group.rank()}:
             with suppress(RuntimeError):
                 group.recv([torch.empty(1)], peer, _UNUSED_TAG - device).wait(timedelta(milliseconds=1))

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator, Op
+from anabranch.comm.base import Communicator, Op, has_long_link
 from anabranch.comm.compression import NONE
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.processes import open_session
@@ -134,7 +134,8 @@ class _ShardCommunicator:
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce a large tensor in pieces, because a sum in rank order needs a buffer as large as its input."""
-        for piece in x.view(-1).chunk(_PIECES) if x.nbytes >= _PIECES * _MIN_PIECE_BYTES else [x]:
+        is_whole = x.nbytes < _PIECES * _MIN_PIECE_BYTES or has_long_link(self._comm)  # that bounds its own buffers
+        for piece in [x] if is_whole else x.view(-1).chunk(_PIECES):
             self._comm.allreduce(piece, op)
 
     def over_parts(self, sums: Tensor) -> Tensor:

@@ -1,0 +1,114 @@
+"""Collectives for links whose round trip is long, which keep the link full and wait for as few round trips as possible.
+
+A tensor travels in pieces, and many pieces are in flight at once. Two ranks send each other whole pieces, so a sum
+takes one round trip beside its transfer. With more ranks, each reduces one chunk of every piece and sends it back
+while later pieces arrive, which adds half a round trip. The rows are reduced in rank order, as on any other link.
+"""
+
+import os
+from collections import deque
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Op, Request, RequestGroup
+from anabranch.comm.chain import Channel
+from anabranch.comm.reduce import compute_chunks, reduce_in_order
+from anabranch.errors import UsageError
+
+CONNECTIONS = "ANABRANCH_CONNECTIONS"
+"""Name of the environment variable that sets the number of connections to each rank on another node."""
+
+_MIN_ROUND_TRIP = 0.005  # Seconds. Within a data center, the library's own collectives fill the link.
+_SECONDS_PER_CONNECTION = 0.025  # A TCP window of 4 MB, Linux's default, then carries 1.3 Gbit/s over all of them.
+_MAX_CHOSEN, _MAX_CONNECTIONS = 8, 64
+_PIECE_BYTES = 1 << 20
+_PIECES_PER_CONNECTION = 8  # Twice a TCP window, so that a connection has data while this rank adds.
+_ROWS, _RESULT = 2, 3  # Message tags. A chain uses the same channel.
+
+
+def read_connections() -> int | None:
+    """Return the number of connections that the user has set, or None. 0 stands for the library's own collectives."""
+    if not (text := os.environ.get(CONNECTIONS, "").strip()):
+        return None
+    if not (text.isdecimal() and int(text) <= _MAX_CONNECTIONS):
+        raise UsageError(
+            f"The environment variable {CONNECTIONS} must be a number from 0 to {_MAX_CONNECTIONS}, but is {text!r}. "
+            "Remove it to have the number chosen from the measured round trip."
+        )
+    return int(text)
+
+
+def choose_connections(round_trip: float) -> int:
+    """Return the number of connections for a round trip of that many seconds, or 0 if the link is not long."""
+    if round_trip < _MIN_ROUND_TRIP:
+        return 0
+    return min(max(2, round(round_trip / _SECONDS_PER_CONNECTION)), _MAX_CHOSEN)
+
+
+class LongLinkCollectives:
+    """Collectives on flat CPU tensors over a `channel` that spreads its messages over `connections` connections.
+
+    They need at most 16 MB of buffers per connection, however long the tensor is.
+    """
+
+    def __init__(self, channel: Channel, connections: int) -> None:
+        self._channel, self._window = channel, connections * _PIECES_PER_CONNECTION
+
+    def allreduce(self, x: Tensor, op: Op) -> None:
+        """Reduce `x` over all ranks, in place."""
+        pieces, window = _split(x), self._window
+        active: deque[_Piece] = deque()
+        replies: list[Request] = []
+        for step in range(-2 * window, len(pieces)):
+            # Receives run further ahead than sends, because a request for data queues behind this rank's own data.
+            if step >= 0:
+                replies += active.popleft().reduce(op)
+            if step + 2 * window < len(pieces):
+                active.append(_Piece(self._channel, pieces[step + 2 * window]))
+            if 0 <= step + window < len(pieces):
+                active[min(step + window, window - 1)].send()
+        RequestGroup(replies).wait()
+
+    def broadcast(self, x: Tensor, root: int) -> None:
+        """Overwrite `x` with that of rank `root`. Each rank passes the pieces on to the next as they arrive."""
+        channel, pieces = self._channel, _split(x)
+        previous, following = (channel.rank - 1) % channel.size, (channel.rank + 1) % channel.size
+        receives = [] if channel.rank == root else [channel.irecv(piece, previous, _RESULT) for piece in pieces]
+        sends = []
+        for number, piece in enumerate(pieces):
+            if receives:
+                receives[number].wait()
+            if following != root:
+                sends.append(channel.isend(piece, following, _RESULT))
+        RequestGroup(sends).wait()
+
+
+def _split(x: Tensor) -> tuple[Tensor, ...]:
+    return torch.split(x, max(1, _PIECE_BYTES // x.itemsize))
+
+
+class _Piece:
+    """The messages that reduce the flat tensor `x`. Creating it starts all of its receives."""
+
+    def __init__(self, channel: Channel, x: Tensor) -> None:
+        self._channel, self._is_pair = channel, channel.size == 2
+        # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
+        self._peers = [(channel.rank + step) % channel.size for step in range(1, channel.size)]
+        self._chunks = [x, x] if self._is_pair else x.split_with_sizes(compute_chunks(len(x), channel.size)[0])
+        own = self._chunks[channel.rank]
+        self._rows = [own if rank == channel.rank else torch.empty_like(own) for rank in range(channel.size)]
+        self._requests = [channel.irecv(self._rows[rank], rank, _ROWS) for rank in self._peers]
+        # A result can arrive only after its chunk has been sent, so it is received in place.
+        servers = () if self._is_pair else self._peers
+        self._results = [channel.irecv(self._chunks[rank], rank, _RESULT) for rank in servers]
+
+    def send(self) -> None:
+        self._requests += [self._channel.isend(self._chunks[rank], rank, _ROWS) for rank in self._peers]
+
+    def reduce(self, op: Op) -> list[Request]:
+        """Reduce this rank's chunk once its rows have arrived, and return the transfers of the results."""
+        RequestGroup(self._requests).wait()
+        reduce_in_order(self._rows, op, self._rows[0])
+        own = self._chunks[self._channel.rank].copy_(self._rows[0])
+        return self._results + [self._channel.isend(own, rank, _RESULT) for rank in self._peers if not self._is_pair]

@@ -1,0 +1,99 @@
+"""The transport for long links gives the bits of the usual one. `test_long_link.py` launches this script."""
+
+import os
+import re
+import sys
+
+import pytest
+import torch
+
+import anabranch
+from anabranch.cli.diagnostics.checks import format_finding
+from anabranch.cli.diagnostics.link_check import measure_link
+from anabranch.comm import long_link, nodes
+from anabranch.comm.compression import BucketedMean, make_codec
+from anabranch.comm.compression.chunks import BLOCK
+from anabranch.comm.processes import open_session
+from anabranch.comm.reduce import reduce_in_order
+from anabranch.comm.torch import communicator
+from anabranch.errors import UsageError
+from anabranch.simulation.cluster.units import parse_link_option
+
+RANK, PER_NODE = int(os.environ["RANK"]), int(sys.argv[1])
+communicator.get_node_id = nodes.get_node_id = lambda: RANK // PER_NODE
+communicator.get_machine_id = lambda: str(RANK // PER_NODE)
+long_link._PIECE_BYTES = 4096  # so that a short tensor has more pieces than fit in flight
+
+
+def make_rows(size, length, dtype):
+    return (100 * torch.randn(size, length, generator=torch.Generator().manual_seed(length))).to(dtype)
+
+
+def check_collectives(comm):
+    for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.int64):
+        for length in (1, 100, 8193, 100_001):
+            rows = make_rows(comm.size, length, dtype)
+            for op in ("sum", "max", *["mean"] * dtype.is_floating_point):
+                reduce_in_order(rows, op, expected := torch.empty_like(rows[0]))
+                comm.allreduce(x := rows[comm.rank].clone(), op)
+                assert torch.equal(x, expected), (dtype, length, op)
+            comm.broadcast(x := rows[comm.rank].clone(), 1)
+            assert torch.equal(x, rows[1])
+            comm.allgather(rows[comm.rank], x := torch.empty_like(rows))
+            assert torch.equal(x, rows)
+
+
+def average(comm, codec):
+    x = make_rows(comm.size, BLOCK + 5, torch.float32)[comm.rank]
+    mean = BucketedMean(comm, x, make_codec(codec))
+    mean(x)
+    mean.mark_ready(x.add_(comm.rank), 0, len(x))
+    mean.finish()
+    return torch.cat([x, mean.error])
+
+
+def train(strategy):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(100, 100)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with anabranch.spread(model, optimizer, strategy):
+        for x in torch.randn(7, 2, 100, generator=torch.Generator().manual_seed(RANK)):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+    return model.weight.detach()
+
+
+results = []
+for connections in (0, 3):
+    os.environ[long_link.CONNECTIONS] = str(0 if RANK else connections)  # The largest setting counts.
+    with open_session("torch") as comm:
+        assert comm.has_long_link == bool(connections)
+        assert not comm.split_by_node().has_long_link
+        check_collectives(comm)
+        means = [average(comm, codec) for codec in ("none", "int8")]
+    strategies = ["diloco --every 3", "streaming-diloco --every 4", "allreduce"]
+    results.append([*means, *map(train, strategies)])
+torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+def wait_for_failed_rank(wait):
+    with open_session("torch") as comm:
+        if RANK == 1:
+            raise UsageError("The data are missing.")
+        wait(comm)
+
+
+for wait in (lambda comm: comm.allreduce(torch.ones(1)), lambda comm: average(comm, "int8")):
+    with pytest.raises(UsageError, match="The data are missing"):
+        wait_for_failed_rank(wait)
+
+del os.environ[long_link.CONNECTIONS]
+measure = communicator.measure_round_trip
+communicator.measure_round_trip = lambda group: measure(group) + 0.1 * (RANK == 1)  # One rank has a distant peer.
+with open_session("torch") as comm:
+    assert comm.has_long_link
+    finding = measure_link(comm, seconds=0.01)
+    options = dict(re.findall(r"--(bandwidth|latency) ([\w./]+)", " ".join(format_finding(finding))))
+    assert parse_link_option("bandwidth", options["bandwidth"]) > 0
+    assert parse_link_option("latency", options["latency"]) > 0

@@ -1,0 +1,30 @@
+"""The transport for links with a long round trip."""
+
+from pathlib import Path
+
+import pytest
+from torch_ranks import run_torch
+
+from anabranch.comm.long_link import CONNECTIONS, choose_connections, read_connections
+from anabranch.errors import UsageError
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("ranks", "per_node"), [(2, 1), (3, 1), (4, 2)])
+def test_results_keep_their_bits_and_failures_reach_all_ranks(ranks, per_node, tmp_path):
+    process = run_torch(
+        ranks, [str(Path(__file__).with_name("long_link_ranks.py")), str(per_node)], tmp_path, seconds=120
+    )
+    assert process.returncode == 0, process.stderr
+
+
+@pytest.mark.parametrize(("round_trip", "connections"), [(0.0002, 0), (0.01, 2), (0.1, 4), (5, 8)])
+def test_longer_links_get_more_connections(round_trip, connections):
+    assert choose_connections(round_trip) == connections
+
+
+@pytest.mark.parametrize("text", ["many", "-1", "1.5", "1000"])
+def test_invalid_number_of_connections_is_an_error(text, monkeypatch):
+    monkeypatch.setenv(CONNECTIONS, text)
+    with pytest.raises(UsageError, match="from 0 to 64"):
+        read_connections()
