@@ -11,6 +11,7 @@ import anabranch
 from anabranch.cli.diagnostics.checks import format_finding
 from anabranch.cli.diagnostics.link_check import measure_link
 from anabranch.comm import long_link, nodes
+from anabranch.comm.base import Feature
 from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.processes import open_session
@@ -18,8 +19,13 @@ from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.torch import communicator
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster.units import parse_link_option
+from anabranch.utils.launch_info import get_launcher_rank
 
-RANK, PER_NODE = int(os.environ["RANK"]), int(sys.argv[1])
+RANK, BACKEND, PER_NODE = get_launcher_rank(), sys.argv[1], int(sys.argv[2])
+if BACKEND == "mpi":
+    from anabranch.comm.mpi import MpiCommunicator, link
+
+    MpiCommunicator._find_features = lambda _: frozenset({Feature.ANY_SOURCE})  # as on several nodes
 communicator.get_node_id = nodes.get_node_id = lambda: RANK // PER_NODE
 communicator.get_machine_id = lambda: str(RANK // PER_NODE)
 long_link._PIECE_BYTES = 4096  # so that a short tensor has more pieces than fit in flight
@@ -67,9 +73,10 @@ def train(strategy):
 results = []
 for connections in (0, 3):
     os.environ[long_link.CONNECTIONS] = str(0 if RANK else connections)  # The largest setting counts.
-    with open_session("torch") as comm:
+    with open_session(BACKEND) as comm:
         assert comm.has_long_link == bool(connections)
-        assert not comm.split_by_node().has_long_link
+        node = comm.split_by_node()
+        assert BACKEND == "mpi" or not node.has_long_link
         check_collectives(comm)
         means = [average(comm, codec) for codec in ("none", "int8")]
     strategies = ["diloco --every 3", "streaming-diloco --every 4", "allreduce"]
@@ -78,7 +85,7 @@ torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
 def wait_for_failed_rank(wait):
-    with open_session("torch") as comm:
+    with open_session(BACKEND) as comm:
         if RANK == 1:
             raise UsageError("The data are missing.")
         wait(comm)
@@ -89,11 +96,12 @@ for wait in (lambda comm: comm.allreduce(torch.ones(1)), lambda comm: average(co
         wait_for_failed_rank(wait)
 
 del os.environ[long_link.CONNECTIONS]
-measure = communicator.measure_round_trip
-communicator.measure_round_trip = lambda group: measure(group) + 0.1 * (RANK == 1)  # One rank has a distant peer.
-with open_session("torch") as comm:
+# One rank has a distant peer.
+(link if BACKEND == "mpi" else communicator).time_exchange = lambda x: long_link.time_exchange(x) + 0.1 * (RANK == 1)
+with open_session(BACKEND) as comm:
     assert comm.has_long_link
-    finding = measure_link(comm, seconds=0.01)
-    options = dict(re.findall(r"--(bandwidth|latency) ([\w./]+)", " ".join(format_finding(finding))))
-    assert parse_link_option("bandwidth", options["bandwidth"]) > 0
-    assert parse_link_option("latency", options["latency"]) > 0
+    if BACKEND == "torch":
+        text = " ".join(" ".join(format_finding(measure_link(comm, seconds=0.01))).split())
+        options = dict(re.findall(r"--(bandwidth|latency) ([\w./]+)", text))
+        assert parse_link_option("bandwidth", options["bandwidth"]) > 0
+        assert parse_link_option("latency", options["latency"]) > 0

@@ -3,18 +3,23 @@
 from pathlib import Path
 
 import pytest
+from launching import run_mpi
 from torch_ranks import run_torch
 
 from anabranch.comm.long_link import CONNECTIONS, choose_connections, read_connections
 from anabranch.errors import UsageError
 
+SCRIPT = Path(__file__).with_name("long_link_ranks.py")
+
 
 @pytest.mark.processes
+@pytest.mark.parametrize("backend", ["torch", "mpi"])
 @pytest.mark.parametrize(("ranks", "per_node"), [(2, 1), (3, 1), (4, 2)])
-def test_results_keep_their_bits_and_failures_reach_all_ranks(ranks, per_node, tmp_path):
-    process = run_torch(
-        ranks, [str(Path(__file__).with_name("long_link_ranks.py")), str(per_node)], tmp_path, seconds=120
-    )
+def test_results_keep_their_bits_and_failures_reach_all_ranks(backend, ranks, per_node, tmp_path):
+    if backend == "mpi":
+        process = run_mpi(ranks, SCRIPT, [backend, str(per_node)], tmp_path)
+    else:
+        process = run_torch(ranks, [str(SCRIPT), backend, str(per_node)], tmp_path)
     assert process.returncode == 0, process.stderr
 
 

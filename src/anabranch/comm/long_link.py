@@ -6,6 +6,8 @@ while later pieces arrive, which adds half a round trip. The rows are reduced in
 """
 
 import os
+import time
+from abc import ABC, abstractmethod
 from collections import deque
 
 import torch
@@ -18,6 +20,9 @@ from anabranch.errors import UsageError
 
 CONNECTIONS = "ANABRANCH_CONNECTIONS"
 """Name of the environment variable that sets the number of connections to each rank on another node."""
+
+SMALL_BYTES = 16 << 10
+"""The size up to which a tensor is sent to all ranks at once."""
 
 _MIN_ROUND_TRIP = 0.005  # Seconds. Within a data center, the library's own collectives fill the link.
 _SECONDS_PER_CONNECTION = 0.025  # A TCP window of 4 MB, Linux's default, then carries 1.3 Gbit/s over all of them.
@@ -46,18 +51,48 @@ def choose_connections(round_trip: float) -> int:
     return min(max(2, round(round_trip / _SECONDS_PER_CONNECTION)), _MAX_CHOSEN)
 
 
-class LongLinkCollectives:
-    """Collectives on flat CPU tensors over a `channel` that spreads its messages over `connections` connections.
+def time_exchange(channel: Channel) -> float:
+    """Return the seconds in which this rank exchanges one byte with near and distant peers. Collective."""
+    hops = [2**power for power in range((channel.size - 1).bit_length())]  # Few peers keep a large group's cost low.
+    times = []
+    for _ in range(5):  # The first also waits for the ranks to arrive.
+        bytes_ = torch.zeros(2, len(hops), dtype=torch.uint8, device="cpu")
+        requests = [channel.irecv(bytes_[0, i], (channel.rank - hop) % channel.size) for i, hop in enumerate(hops)]
+        requests += [channel.isend(bytes_[1, i], (channel.rank + hop) % channel.size) for i, hop in enumerate(hops)]
+        RequestGroup(requests).wait()
+        times.append(time.perf_counter())
+    # A rank that is ahead waits longer in one exchange and less in the next.
+    return min(times[2] - times[0], times[4] - times[2]) / 2
 
-    They need at most 16 MB of buffers per connection, however long the tensor is.
+
+class LongLink(ABC):
+    """Collectives on flat CPU tensors, over the messages of a subclass. Both sides know the size of each message.
+
+    They need at most 16 MB of buffers for each of the `connections`, however long the tensor is.
     """
 
-    def __init__(self, channel: Channel, connections: int) -> None:
-        self._channel, self._window = channel, connections * _PIECES_PER_CONNECTION
+    def __init__(self, rank: int, size: int, connections: int) -> None:
+        self.rank, self.size, self.connections = rank, size, connections
+        self._peers = [peer for peer in range(size) if peer != rank]
+
+    @abstractmethod
+    def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
+        """Start sending `x` to rank `to`."""
+
+    @abstractmethod
+    def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
+        """Start receiving into `out` from rank `source`."""
+
+    @abstractmethod
+    def gather_small(self, x: Tensor) -> Tensor:
+        """Return every rank's flat `x`, of at most `SMALL_BYTES`, as rows. This takes half a round trip."""
 
     def allreduce(self, x: Tensor, op: Op) -> None:
         """Reduce `x` over all ranks, in place."""
-        pieces, window = _split(x), self._window
+        if x.nbytes <= SMALL_BYTES:
+            reduce_in_order(self.gather_small(x), op, x)
+            return
+        pieces, window = _split(x), self.connections * _PIECES_PER_CONNECTION
         active: deque[_Piece] = deque()
         replies: list[Request] = []
         for step in range(-2 * window, len(pieces)):
@@ -65,22 +100,27 @@ class LongLinkCollectives:
             if step >= 0:
                 replies += active.popleft().reduce(op)
             if step + 2 * window < len(pieces):
-                active.append(_Piece(self._channel, pieces[step + 2 * window]))
+                active.append(_Piece(self, pieces[step + 2 * window]))
             if 0 <= step + window < len(pieces):
                 active[min(step + window, window - 1)].send()
         RequestGroup(replies).wait()
 
     def broadcast(self, x: Tensor, root: int) -> None:
         """Overwrite `x` with that of rank `root`. Each rank passes the pieces on to the next as they arrive."""
-        channel, pieces = self._channel, _split(x)
-        previous, following = (channel.rank - 1) % channel.size, (channel.rank + 1) % channel.size
-        receives = [] if channel.rank == root else [channel.irecv(piece, previous, _RESULT) for piece in pieces]
-        sends = []
-        for number, piece in enumerate(pieces):
-            if receives:
-                receives[number].wait()
-            if following != root:
-                sends.append(channel.isend(piece, following, _RESULT))
+        if x.nbytes <= SMALL_BYTES:
+            x.copy_(self.gather_small(x)[root])
+            return
+        pieces, previous, following = _split(x), (self.rank - 1) % self.size, (self.rank + 1) % self.size
+        window, receives, sends = self.connections * _PIECES_PER_CONNECTION, deque[Request](), deque[Request]()
+        for step in range(-window, len(pieces)):
+            if self.rank != root and step + window < len(pieces):
+                receives.append(self.irecv(pieces[step + window], previous, _RESULT))
+            if self.rank != root and step >= 0:
+                receives.popleft().wait()
+            if following != root and step >= 0:
+                sends.append(self.isend(pieces[step], following, _RESULT))
+            if len(sends) > window:
+                sends.popleft().wait()
         RequestGroup(sends).wait()
 
 

@@ -12,12 +12,14 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Feature, Json, Op, Request, RequestGroup, TimeSpent, Window
+from anabranch.comm.base import SIZED_TAGS, Feature, Json, Op, Request, RequestGroup, TimeSpent, Window
 from anabranch.comm.layout import are_slices_as_cheap
+from anabranch.comm.long_link import SMALL_BYTES
 from anabranch.comm.mapped import open_shared
 from anabranch.comm.mpi.buffers import MAX_BYTES, as_mpi_buffer, as_mpi_message
 from anabranch.comm.mpi.failures import Alarm, FailureTracker, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
+from anabranch.comm.mpi.link import MpiLink
 from anabranch.comm.mpi.messages import BlockedTime, ReceiveQueues, Receiver, start_sending, start_summing
 from anabranch.comm.mpi.window import open_window
 from anabranch.comm.nodes import NodeReducers
@@ -127,11 +129,31 @@ class MpiCommunicator:
         self._comm = mpi_comm
         self._ordered = ordered
         self._start_time, self._blocked_time = time.monotonic(), blocked_time or BlockedTime()
-        self._reducer, self._nodes = MpiReducer(mpi_comm, ordered), NodeReducers(self)
         self._failures = FailureTracker(mpi_comm, is_ulfm_enabled(), alarm)
         self._expected = ReceiveQueues(mpi_comm, self._failures, self._blocked_time)
         self._receiver = Receiver(mpi_comm, self._failures, self._expected)
         self.provides = self._find_features() if provides is None else provides
+        self._link: MpiLink | None = None
+        self._connections: int | None = None
+        self._reducer, self._nodes = MpiReducer(mpi_comm, ordered), NodeReducers(self)
+
+    def detect_long_link(self, connections: int | None) -> "MpiCommunicator":
+        """Switch to the transport for long links if a round trip is slow, and return this communicator. Collective.
+
+        `connections` is the user's setting, or None to measure. A job that survives failures keeps MPI's collectives.
+        """
+        if not self.provides & {Feature.SHARED, Feature.FAILURES}:
+            self._link = MpiLink.open(self._comm, self._failures, self._blocked_time, connections)
+            self._nodes, self._connections = NodeReducers(self, self._link), connections
+        return self
+
+    @property
+    def has_long_link(self) -> bool:
+        """Whether round trips between the ranks are slow."""
+        return self._link is not None
+
+    def _find_link(self, x: Tensor) -> MpiLink | None:
+        return self._link if x.is_cpu and x.numel() else None
 
     @classmethod
     def world(cls, ordered: bool = True) -> "MpiCommunicator":
@@ -164,9 +186,9 @@ class MpiCommunicator:
         checks.check_reduction(x, op)
         for piece in _split_for_mpi(x):
             reducer = self._nodes.find(piece) if self._ordered or Feature.SHARED in self.provides else None
-            if reducer is None:
+            if (route := reducer or self._find_link(piece)) is None:
                 self._failures.guard_collective()
-            (reducer or self._reducer).allreduce(piece.view(-1), op)
+            (route or self._reducer).allreduce(piece.view(-1), op)
 
     @_translate_errors
     def reduce_scatter(self, x: Tensor, counts: Sequence[int], op: Op = "sum") -> None:
@@ -193,7 +215,7 @@ class MpiCommunicator:
 
     def prefers_slices(self) -> bool:
         """Return whether `reduce_scatter` and `allgather_slices` send no more than `allreduce`. Collective."""
-        return are_slices_as_cheap(self._nodes.shape)
+        return not self._link and are_slices_as_cheap(self._nodes.shape)
 
     def add_waiting(self, seconds: float) -> None:
         """Count `seconds` that this rank has waited for others outside the communicator as waiting time."""
@@ -216,6 +238,9 @@ class MpiCommunicator:
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
+        if x.nbytes <= SMALL_BYTES and (link := self._find_link(x)):
+            out.view(self.size, -1).copy_(link.gather_small(x.view(-1)))
+            return
         if out.nbytes > MAX_BYTES:
             out.view(self.size, -1)[self.rank].copy_(x.view(-1))
             for rank, row in enumerate(out.view(self.size, -1)):
@@ -229,6 +254,9 @@ class MpiCommunicator:
         """Overwrite `x` on every rank with the value from rank `root`."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
+        if link := self._find_link(x):
+            link.broadcast(x.view(-1), root)
+            return
         self._failures.guard_collective()
         for piece in _split_for_mpi(x):
             self._comm.Bcast(as_mpi_buffer(piece), root)
@@ -284,6 +312,8 @@ class MpiCommunicator:
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
         checks.check_send(x, self.rank, self.size, to, tag)
+        if tag in SIZED_TAGS and (link := self._find_link(x)):
+            return link.isend(x, to, tag)
         return start_sending(self._comm, x, to, tag, self._failures, self._blocked_time)
 
     @_translate_errors
@@ -293,6 +323,8 @@ class MpiCommunicator:
         If the message has a different size, the request's `done` or `wait` raises `CommunicationError`.
         """
         checks.check_recv(out, self.rank, self.size, source, tag, None)
+        if tag in SIZED_TAGS and (link := self._find_link(out)):
+            return link.irecv(out, source, tag)
         return self._expected.start(out, source, tag)
 
     @contextmanager
@@ -390,7 +422,7 @@ class MpiCommunicator:
     def _derive(self, mpi_comm: MPI.Intracomm, provides: frozenset[Feature] | None = None) -> "MpiCommunicator":
         derived = MpiCommunicator(mpi_comm, self._ordered, self._blocked_time, provides, self._failures.alarm)
         derived._start_time = self._start_time
-        return derived
+        return derived.detect_long_link(self._connections) if self._link else derived
 
     def _find_features(self) -> frozenset[Feature]:
         features = {Feature.ANY_SOURCE}

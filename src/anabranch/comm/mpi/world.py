@@ -4,6 +4,7 @@ import os
 import sys
 from contextlib import suppress
 
+from anabranch.comm.long_link import read_connections
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.failures import Alarm, completes_within, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
@@ -27,7 +28,7 @@ def join(expected: int) -> MpiCommunicator:
     Raises UsageError if MPI does not report the `expected` number of ranks. This happens when the loaded MPI library
     does not belong to the mpirun that launched the job.
     """
-    return MpiCommunicator(_duplicate_world(expected))
+    return MpiCommunicator(_duplicate_world(expected)).detect_long_link(read_connections())
 
 
 def _duplicate_world(expected: int) -> MPI.Intracomm:
@@ -54,7 +55,7 @@ class MpiSession:
     def __init__(self) -> None:
         self._control_comm = _duplicate_world(count_joinable_ranks())
         self._alarm = None if is_ulfm_enabled() or size() == 1 else Alarm(self._control_comm)
-        self.comm = MpiCommunicator(self._control_comm.Dup(), alarm=self._alarm)
+        self.comm = MpiCommunicator(self._control_comm.Dup(), alarm=self._alarm).detect_long_link(read_connections())
 
     def close(self) -> None:
         """Close the session after a successful run. Collective."""

@@ -19,7 +19,7 @@ from anabranch.comm import checks as records
 from anabranch.comm.base import SIZED_TAGS, CompletedRequest, Feature, Json, Op, Request, TimeSpent, Window
 from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.layout import are_slices_as_cheap
-from anabranch.comm.long_link import choose_connections, read_connections
+from anabranch.comm.long_link import SMALL_BYTES, choose_connections, read_connections, time_exchange
 from anabranch.comm.mapped import get_machine_id, open_shared
 from anabranch.comm.nodes import NodeReducers, get_node_id
 from anabranch.comm.reduce import reduce_in_order
@@ -34,7 +34,7 @@ from anabranch.comm.torch.group import (
     make_group,
     run_rendezvous,
 )
-from anabranch.comm.torch.link import SMALL_BYTES, GlooLink, measure_round_trip
+from anabranch.comm.torch.link import GlooLink
 from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
@@ -199,7 +199,7 @@ class TorchCommunicator:
     @_translate_errors
     def measure_round_trip(self) -> float:
         """Return the seconds of a round trip to this rank's most distant peer. Collective over two or more ranks."""
-        return measure_round_trip(self._group)
+        return time_exchange(GlooChannel(self._group))  # Gloo asks for a message, and then gets it.
 
     @property
     def has_long_link(self) -> bool:

@@ -206,12 +206,18 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int, connecti
     """
     gloo: Any = ProcessGroupGloo
     options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
+    names = [name for name in interfaces.split(",") if name] or [""]
     options._timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
     try:
-        devices = [gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface] or [
-            gloo.create_device(hostname=connection.address) if connection.address else gloo.create_default_device()
+        # Each connection gets a device of its own, which has one thread and one listening socket.
+        options._devices = [
+            gloo.create_device(interface=interface)
+            if interface
+            else gloo.create_device(hostname=connection.address)
+            if connection.address
+            else gloo.create_default_device()
+            for interface in islice(cycle(names), connections or len(names))
         ]
-        options._devices = list(islice(cycle(devices), connections or len(devices)))
         return cast(ProcessGroup, gloo(PrefixStore(name, connection.store), rank, size, options))
     except RuntimeError as error:
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
