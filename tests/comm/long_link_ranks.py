@@ -28,7 +28,7 @@ if BACKEND == "mpi":
     MpiCommunicator._find_features = lambda _: frozenset({Feature.ANY_SOURCE})  # as on several nodes
 communicator.get_node_id = nodes.get_node_id = lambda: RANK // PER_NODE
 communicator.get_machine_id = lambda: str(RANK // PER_NODE)
-long_link._PIECE_BYTES = 4096  # so that a short tensor has more pieces than fit in flight
+long_link._PIECE_BYTES = 2048  # so that a short tensor has more pieces than fit in flight
 
 
 def make_rows(size, length, dtype):

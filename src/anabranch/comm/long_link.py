@@ -5,6 +5,7 @@ takes one round trip beside its transfer. With more ranks, each reduces one chun
 while later pieces arrive, which adds half a round trip. The rows are reduced in rank order, as on any other link.
 """
 
+import math
 import os
 import time
 from abc import ABC, abstractmethod
@@ -27,8 +28,9 @@ SMALL_BYTES = 16 << 10
 _MIN_ROUND_TRIP = 0.005  # Seconds. Within a data center, the library's own collectives fill the link.
 _SECONDS_PER_CONNECTION = 0.025  # A TCP window of 4 MB, Linux's default, then carries 1.3 Gbit/s over all of them.
 _MAX_CHOSEN, _MAX_CONNECTIONS = 8, 64
-_PIECE_BYTES = 1 << 20
-_PIECES_PER_CONNECTION = 8  # Twice a TCP window, so that a connection has data while this rank adds.
+_PIECE_BYTES = 512 << 10
+_MIN_IN_FLIGHT = 4  # pieces
+_PIECES_PER_CONNECTION = 16  # Twice a TCP window, so that a connection has data while this rank adds.
 _ROWS, _RESULT = 2, 3  # Message tags. A chain uses the same channel.
 
 
@@ -44,11 +46,11 @@ def read_connections() -> int | None:
     return int(text)
 
 
-def choose_connections(round_trip: float) -> int:
-    """Return the number of connections for a round trip of that many seconds, or 0 if the link is not long."""
+def choose_connections(round_trip: float, ranks: int = 2) -> int:
+    """Return the number of connections to each peer for a round trip of that many seconds, or 0 for a short link."""
     if round_trip < _MIN_ROUND_TRIP:
         return 0
-    return min(max(2, round(round_trip / _SECONDS_PER_CONNECTION)), _MAX_CHOSEN)
+    return min(max(2, round(round_trip / _SECONDS_PER_CONNECTION / (ranks - 1))), _MAX_CHOSEN)
 
 
 def time_exchange(channel: Channel) -> float:
@@ -68,11 +70,13 @@ def time_exchange(channel: Channel) -> float:
 class LongLink(ABC):
     """Collectives on flat CPU tensors, over the messages of a subclass. Both sides know the size of each message.
 
-    They need at most 16 MB of buffers for each of the `connections`, however long the tensor is.
+    They need at most 16 MB of buffers for each of the `connections`, however long the tensor is. `round_trip` is in
+    seconds.
     """
 
-    def __init__(self, rank: int, size: int, connections: int) -> None:
-        self.rank, self.size, self.connections = rank, size, connections
+    def __init__(self, rank: int, size: int, connections: int, round_trip: float) -> None:
+        self.rank, self.size, self.connections, self.round_trip = rank, size, connections, round_trip
+        self._in_flight = 2 * _MIN_IN_FLIGHT  # pieces
         self._peers = [peer for peer in range(size) if peer != rank]
 
     @abstractmethod
@@ -92,17 +96,22 @@ class LongLink(ABC):
         if x.nbytes <= SMALL_BYTES:
             reduce_in_order(self.gather_small(x), op, x)
             return
-        pieces, window = _split(x), self.connections * _PIECES_PER_CONNECTION
-        active: deque[_Piece] = deque()
-        replies: list[Request] = []
-        for step in range(-2 * window, len(pieces)):
+        pieces, limit = _split(x), self.connections * _PIECES_PER_CONNECTION
+        unsent, sent, replies = deque[_Piece](), deque[_Piece](), list[Request]()
+        first_arrival = 0.0
+        for number in range(len(pieces)):
             # Receives run further ahead than sends, because a request for data queues behind this rank's own data.
-            if step >= 0:
-                replies += active.popleft().reduce(op)
-            if step + 2 * window < len(pieces):
-                active.append(_Piece(self, pieces[step + 2 * window]))
-            if 0 <= step + window < len(pieces):
-                active[min(step + window, window - 1)].send()
+            unsent.extend(
+                _Piece(self, piece) for piece in pieces[number + len(sent) + len(unsent) : number + 2 * limit]
+            )
+            while unsent and len(sent) < (limit if self.size == 2 else min(self._in_flight, limit)):
+                sent.append(unsent.popleft())
+                sent[-1].send()
+            replies += sent.popleft().reduce(op)
+            first_arrival = first_arrival or time.perf_counter()
+            if (elapsed := time.perf_counter() - first_arrival) > 2 * self.round_trip:
+                # One round trip's worth fills the link. With more, several senders would overflow a receiver's queue.
+                self._in_flight = max(_MIN_IN_FLIGHT, 1 + math.ceil(number * self.round_trip / elapsed))
         RequestGroup(replies).wait()
 
     def broadcast(self, x: Tensor, root: int) -> None:

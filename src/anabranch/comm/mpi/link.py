@@ -20,7 +20,7 @@ class MpiLink(LongLink):
     """A long link over `comm`, which carries no other messages. MPI itself decides how many connections it opens."""
 
     def __init__(self, comm: MPI.Intracomm, failures: FailureTracker, blocked_time: BlockedTime) -> None:
-        super().__init__(comm.Get_rank(), comm.Get_size(), 0)
+        super().__init__(comm.Get_rank(), comm.Get_size(), 0, 0.0)
         self._comm, self._failures, self._blocked_time = comm, failures, blocked_time
 
     @classmethod
@@ -32,16 +32,13 @@ class MpiLink(LongLink):
         `connections` is the user's setting, or None to measure the round trip.
         """
         link = cls(comm.Dup(), failures, blocked_time)
-        if (chosen := link._find_largest(-1 if connections is None else connections)) < 0:
-            chosen = link._find_largest(choose_connections(2 * time_exchange(link)))
-        link.connections = chosen
-        if not chosen:
+        figures = torch.tensor([-1 if connections is None else connections, 2 * time_exchange(link)], device="cpu")
+        comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(figures), MPI.MAX)
+        setting, link.round_trip = figures.tolist()
+        link.connections = choose_connections(link.round_trip, link.size) if setting < 0 else int(setting)
+        if not link.connections:
             link._comm.Free()
-        return link if chosen else None
-
-    def _find_largest(self, value: int) -> int:
-        self._comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(x := torch.tensor([value], device="cpu")), MPI.MAX)
-        return int(x)
+        return link if link.connections else None
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         return self._track(x, [self._comm.Isend(part, to, tag) for part in _split(x)])

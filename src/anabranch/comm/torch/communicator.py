@@ -174,22 +174,21 @@ class TorchCommunicator:
             self._group = make_group(process.rendezvous, name, rank, self.size)
             process.communicators.add(self)
             self._reducer = GlooReducer(self._group)
-            if connections := self._choose_connections():
-                group = make_group(process.rendezvous, f"{name} link", rank, self.size, connections)
-                self._link = GlooLink(group, connections)
+            self._link = self._open_link()
             self._nodes = NodeReducers(self, self._link or GlooChannel(self._group), slow_messages=True)
 
     @_translate_errors
-    def _choose_connections(self) -> int:
-        """Return the number of connections for a long link between these ranks, or 0 if they have none. Collective."""
+    def _open_link(self) -> GlooLink | None:
+        """Return the transport for a long link between these ranks, or None if they have none. Collective."""
         process = self._process
-        if len(set(self.nodes)) == 1:
-            return 0
-        if process.connections is not None:
-            return process.connections
-        connections = torch.tensor([choose_connections(self.measure_round_trip())], device="cpu")
-        self._reducer.allreduce(connections, "max")
-        return int(connections)
+        if len(set(self.nodes)) == 1 or process.connections == 0:
+            return None
+        self._reducer.allreduce(longest := torch.tensor([self.measure_round_trip()], device="cpu"), "max")
+        if not (connections := process.connections or choose_connections(float(longest), self.size)):
+            return None
+        assert process.rendezvous is not None
+        group = make_group(process.rendezvous, f"{self._name} link", self.rank, self.size, connections)
+        return GlooLink(group, connections, float(longest))
 
     @property
     def nodes(self) -> list[int]:

@@ -17,8 +17,8 @@ _MAILBOXES = 2  # for each peer, so that one is ready even if two small collecti
 class GlooLink(LongLink):
     """A long link over a Gloo `group` that has `connections` connections between any two ranks."""
 
-    def __init__(self, group: ProcessGroup, connections: int) -> None:
-        super().__init__(group.rank(), group.size(), connections)
+    def __init__(self, group: ProcessGroup, connections: int, round_trip: float) -> None:
+        super().__init__(group.rank(), group.size(), connections, round_trip)
         self.group, self._channel, self._turns = group, GlooChannel(group), Counter[tuple[str, int, int]]()
         self._mailboxes = deque(self._open_mailbox() for _ in range(_MAILBOXES))
 
