@@ -38,7 +38,8 @@ from anabranch.utils.output import print_plain
 DESCRIPTION = """\
 The checks cover Python and its packages, the speed of torch, cores, MPI, shared memory, Slurm, datasets and disk space,
 followed by a self-test on two MPI ranks. They take a few seconds. The exit code is 1 if there is a problem.
-Under torchrun, it instead checks that training on the ranks' GPUs gives the results of DDP and FSDP2.
+Under torchrun, it instead checks that training on the ranks' GPUs gives the results of DDP and FSDP2, and measures
+the link between nodes.
 """
 STYLES = {"ok": "green", "note": "yellow", "problem": "bold red"}
 
