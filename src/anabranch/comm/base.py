@@ -39,8 +39,9 @@ from anabranch.utils.platforms import SIGKILL, signal_self
 Op = Literal["sum", "mean", "max", "min"]
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
-SIZED_TAGS = range(32_000, 32_003)
-"""Tags of `isend` and `irecv` that promise equal sizes on both sides, which saves a round trip on a long link."""
+
+class SizedTag(int):
+    """A tag that both sides pass to `isend` and `irecv`, with equal sizes. That saves a round trip on a long link."""
 
 
 class Feature(enum.Enum):

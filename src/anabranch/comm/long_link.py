@@ -145,8 +145,8 @@ class _Piece:
         # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
         self._peers = [(channel.rank + step) % channel.size for step in range(1, channel.size)]
         self._chunks = [x, x] if self._is_pair else x.split_with_sizes(compute_chunks(len(x), channel.size)[0])
-        own = self._chunks[channel.rank]
-        self._rows = [own if rank == channel.rank else torch.empty_like(own) for rank in range(channel.size)]
+        chunk = self._chunks[channel.rank]
+        self._rows = [chunk if rank == channel.rank else torch.empty_like(chunk) for rank in range(channel.size)]
         self._requests = [channel.irecv(self._rows[rank], rank, _ROWS) for rank in self._peers]
         # A result can arrive only after its chunk has been sent, so it is received in place.
         servers = () if self._is_pair else self._peers
@@ -159,5 +159,5 @@ class _Piece:
         """Reduce this rank's chunk once its rows have arrived, and return the transfers of the results."""
         RequestGroup(self._requests).wait()
         reduce_in_order(self._rows, op, self._rows[0])
-        own = self._chunks[self._channel.rank].copy_(self._rows[0])
-        return self._results + [self._channel.isend(own, rank, _RESULT) for rank in self._peers if not self._is_pair]
+        chunk = self._chunks[self._channel.rank].copy_(self._rows[0])
+        return self._results + [self._channel.isend(chunk, rank, _RESULT) for rank in self._peers if not self._is_pair]

@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import SIZED_TAGS, Communicator, Request, RequestGroup, exchanges_directly, has_long_link
+from anabranch.comm.base import Communicator, Request, RequestGroup, SizedTag, exchanges_directly, has_long_link
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
 from anabranch.comm.compression.device_bucket import DeviceBucket
@@ -30,7 +30,7 @@ BUCKET = BLOCK  # Elements in the smallest bucket.
 _MIN_BUCKETS, _MAX_BLOCKS = 8, 32  # Long tensors get buckets of several blocks, to pay for fewer messages.
 _MAX_META_BUCKETS = 32  # A meta tensor with more gets `_MIN_BUCKETS`, so that a large model is simulated quickly.
 _BUNDLES = 8
-_TO_SERVER, _TO_ALL = SIZED_TAGS[:2]  # Message tags.
+_TO_SERVER, _TO_ALL = SizedTag(110), SizedTag(111)
 _NOTHING = torch.empty(0, device="cpu")
 _META_BYTES = torch.empty(2**60, dtype=torch.uint8, device="meta")
 

@@ -3,11 +3,11 @@
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import SIZED_TAGS, Communicator, RequestGroup, is_native, start_allreduce, sums_in_background
+from anabranch.comm.base import Communicator, RequestGroup, SizedTag, is_native, start_allreduce, sums_in_background
 from anabranch.comm.compression.mean import BUCKET, BucketedMean
 from anabranch.comm.reduce import divide
 
-_TAG = SIZED_TAGS[2]
+_TAG = SizedTag(112)
 # The peer's values are buffered in full, and a longer tensor gains little from one round less.
 _MAX_LENGTH = 16 * BUCKET
 # MPI sends a long message only after a handshake, whose reply would queue behind the data that goes the other way. The

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import SIZED_TAGS, Feature, Json, Op, Request, RequestGroup, TimeSpent, Window
+from anabranch.comm.base import Feature, Json, Op, Request, RequestGroup, SizedTag, TimeSpent, Window
 from anabranch.comm.layout import are_slices_as_cheap
 from anabranch.comm.long_link import SMALL_BYTES
 from anabranch.comm.mapped import open_shared
@@ -312,7 +312,7 @@ class MpiCommunicator:
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
         checks.check_send(x, self.rank, self.size, to, tag)
-        if tag in SIZED_TAGS and (link := self._find_link(x)):
+        if isinstance(tag, SizedTag) and (link := self._find_link(x)):
             return link.isend(x, to, tag)
         return start_sending(self._comm, x, to, tag, self._failures, self._blocked_time)
 
@@ -323,7 +323,7 @@ class MpiCommunicator:
         If the message has a different size, the request's `done` or `wait` raises `CommunicationError`.
         """
         checks.check_recv(out, self.rank, self.size, source, tag, None)
-        if tag in SIZED_TAGS and (link := self._find_link(out)):
+        if isinstance(tag, SizedTag) and (link := self._find_link(out)):
             return link.irecv(out, source, tag)
         return self._expected.start(out, source, tag)
 

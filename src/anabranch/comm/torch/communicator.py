@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import PrefixStore, Store, Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import SIZED_TAGS, CompletedRequest, Feature, Json, Op, Request, TimeSpent, Window
+from anabranch.comm.base import CompletedRequest, Feature, Json, Op, Request, SizedTag, TimeSpent, Window
 from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.layout import are_slices_as_cheap
 from anabranch.comm.long_link import SMALL_BYTES, choose_connections, read_connections, time_exchange
@@ -441,7 +441,7 @@ class TorchCommunicator:
     @_translate_errors
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
-        if self._link and tag in SIZED_TAGS:
+        if self._link and isinstance(tag, SizedTag):
             checks.check_send(x, self.rank, self.size, to, tag)
             checks.check_memory(x)
             return _LinkRequest(self, self._link.isend(x, to, tag))
@@ -454,7 +454,7 @@ class TorchCommunicator:
         """Start a non-blocking receive from rank `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         checks.check_memory(out)
-        if self._link and tag in SIZED_TAGS:
+        if self._link and isinstance(tag, SizedTag):
             return _LinkRequest(self, self._link.irecv(out, source, tag))
         assert self._process.router is not None
         return self._process.router.post_receive(out, (self._membership.members[source],), self._membership, tag)
