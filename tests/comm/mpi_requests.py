@@ -189,6 +189,9 @@ def check_messages_of_two_gib_and_more_are_sized_correctly(comm: Communicator) -
         out = torch.empty(elements)
         memory, error = get_receive_buffer(status, 3, out)
         assert memory is not None
+        if isinstance(memory, list):  # one element of a long type
+            memory, count, datatype = memory
+            assert count * datatype.Get_size() == datatype.Get_extent()[1] == out.nbytes
         assert (memory.ctypes.data, memory.nbytes, error) == (out.data_ptr(), out.nbytes, None)
         memory, error = get_receive_buffer(status, 3, torch.empty(7))
         assert memory is not None
@@ -203,13 +206,13 @@ def check_message_of_undefined_size_is_rejected(comm: Communicator) -> None:
     assert "rank 3 sent more than MPI can count" in str(error)
 
 
-def check_messages_above_the_mpi_3_count_limit_are_rejected(comm: Communicator) -> None:
-    """The memory is never touched. MPI 4 has no such limit."""
-    if MPI.Get_version() < (4, 0):
-        many = torch.empty(2**31, dtype=torch.int8)
-        comm.alone().broadcast(many, 0)  # A collective is split into several calls.
-        with pytest.raises(CommunicationError, match=r"no tensor has 2\^31 or more elements, which MPI 3"):
-            comm.isend(many, 1 - comm.rank)
+def check_messages_above_the_mpi_3_count_limit_arrive(comm: Communicator) -> None:
+    """Only the receiver touches all of its memory."""
+    many, marks = torch.empty(2**31 + 5, dtype=torch.int8), [0, 2**31 - 9, 2**31 - 8, -1]
+    comm.alone().broadcast(many, 0)  # A collective is split into several calls.
+    many[marks] = 7 * comm.rank
+    (comm.isend(many, 0) if comm.rank else comm.irecv(many, 1)).wait()
+    assert many[marks].tolist() == [7] * 4
 
 
 def check_fetch_add_operand_stays_alive_until_the_flush(comm: Communicator) -> None:

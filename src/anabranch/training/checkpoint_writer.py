@@ -72,11 +72,13 @@ class Write:
         """Return a context that keeps a storage error for `wait`, so that all ranks can raise it together."""
         try:
             yield
-        except (StorageError, OSError) as error:
-            self._fail(storage_error(self._partial, error) if isinstance(error, OSError) else error)
+        except OSError as error:
+            self._fail(storage_error(self._partial, error), error)
+        except StorageError as error:
+            self._fail(error, error.__cause__)
 
-    def _fail(self, error: StorageError) -> None:
-        is_cause = not isinstance(error.__cause__, FileNotFoundError)
+    def _fail(self, error: StorageError, reason: BaseException | None = None) -> None:
+        is_cause = not isinstance(reason, FileNotFoundError)  # Another rank has failed, and removed the directory.
         self._outcome.update({"problem": error.args[0], "is_cause": is_cause})
         shutil.rmtree(self._partial, ignore_errors=True)
 

@@ -35,6 +35,7 @@ CPU_TIMES = Path("/proc/stat")
 DEV_SHM = Path("/dev/shm")
 NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 OWN_CGROUPS = Path("/proc/self/cgroup")
+OWN_DESCRIPTORS = Path("/proc/self/fd")
 OWN_MAPPINGS = Path("/proc/self/maps")
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 

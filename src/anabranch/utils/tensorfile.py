@@ -16,7 +16,7 @@ from torch import Tensor
 from anabranch.errors import CheckpointError
 from anabranch.utils.copy_on_write import get_address, read_bytes
 from anabranch.utils.files import replacing, storage_error
-from anabranch.utils.platforms import CAN_DELETE_OPEN_FILES, reserve_space
+from anabranch.utils.platforms import CAN_DELETE_OPEN_FILES, OWN_DESCRIPTORS, reserve_space
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
@@ -68,8 +68,8 @@ def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder
             reserve_space(file.fileno(), size)  # a sparse file would end in SIGBUS when the folder fills up
         except OSError as error:
             raise storage_error(folder or Path(tempfile.gettempdir()), error) from error
-        if size and Path(alias := f"/proc/self/fd/{file.fileno()}").exists():  # This keeps no descriptor open.
-            return torch.from_file(alias, shared=True, size=length, dtype=dtype, device="cpu")
+        if size and (alias := OWN_DESCRIPTORS / str(file.fileno())).exists():  # This keeps no descriptor open.
+            return torch.from_file(str(alias), shared=True, size=length, dtype=dtype, device="cpu")
         return torch.from_numpy(np.memmap(file, np.uint8, "r+", shape=(size,))).view(dtype)
 
 

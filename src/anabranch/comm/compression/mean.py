@@ -14,6 +14,7 @@ codec, the result is bitwise identical to `Communicator.allreduce`, because the 
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -21,10 +22,12 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Request, RequestGroup, SizedTag, exchanges_directly, has_long_link
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
-from anabranch.comm.compression.device_bucket import DeviceBucket
 from anabranch.comm.compression.native_bucket import NativeBucket, uses_native_buckets
 from anabranch.comm.compression.shared_mean import SharedMean
 from anabranch.seeding import generator
+
+if TYPE_CHECKING:
+    from anabranch.comm.compression import device_bucket
 
 BUCKET = BLOCK  # Elements in the smallest bucket.
 _MIN_BUCKETS, _MAX_BLOCKS = 8, 32  # Long tensors get buckets of several blocks, to pay for fewer messages.
@@ -61,10 +64,12 @@ class BucketedMean:
         if is_coarse:
             length = len(like) // _MIN_BUCKETS
         ends = range(len(like), 0, -length)
-        self._buckets: Sequence[_Bucket | NativeBucket | DeviceBucket]
+        self._buckets: Sequence[_Bucket | NativeBucket | device_bucket.DeviceBucket]
         if codec is None and uses_native_buckets(comm):
             self._buckets = [NativeBucket(comm, max(end - length, 0), end) for end in ends]
         elif codec and exchanges_directly(comm, like):
+            from anabranch.comm.compression.device_bucket import DeviceBucket  # Only GPUs need it.
+
             self._buckets = [DeviceBucket(comm, max(end - length, 0), end, codec) for end in ends]
         else:
             kind = _MetaBucket if like.is_meta else _Bucket

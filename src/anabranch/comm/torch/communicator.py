@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import wraps
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 from weakref import WeakSet
 
 import torch
@@ -34,9 +34,11 @@ from anabranch.comm.torch.group import (
     make_group,
     run_rendezvous,
 )
-from anabranch.comm.torch.link import GlooLink
 from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
+
+if TYPE_CHECKING:
+    from anabranch.comm.torch.link import GlooLink
 
 
 class LocalWindow:
@@ -178,7 +180,7 @@ class TorchCommunicator:
             self._nodes = NodeReducers(self, self._link or GlooChannel(self._group), slow_messages=True)
 
     @_translate_errors
-    def _open_link(self) -> GlooLink | None:
+    def _open_link(self) -> "GlooLink | None":
         """Return the transport for a long link between these ranks, or None if they have none. Collective."""
         process = self._process
         if len(set(self.nodes)) == 1 or process.connections == 0:
@@ -186,6 +188,8 @@ class TorchCommunicator:
         self._reducer.allreduce(longest := torch.tensor([self.measure_round_trip()], device="cpu"), "max")
         if not (connections := process.connections or choose_connections(float(longest), self.size)):
             return None
+        from anabranch.comm.torch.link import GlooLink
+
         assert process.rendezvous is not None
         group = make_group(process.rendezvous, f"{self._name} link", self.rank, self.size, connections)
         return GlooLink(group, connections, float(longest))

@@ -19,7 +19,6 @@ from torch.optim import SGD, Optimizer
 from anabranch.comm.base import Communicator
 from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
 from anabranch.models.flat import FlatParameters, is_dtensor, to_local
-from anabranch.models.modes import find_recurrent_layers
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
@@ -157,7 +156,7 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
 
 def find_cudnn_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
     """Return the indices of the `parameters` of recurrent layers on a GPU, which cuDNN keeps in a buffer of its own."""
-    recurrent = {id(p) for part in find_recurrent_layers(module) for p in part.parameters()}
+    recurrent = {id(p) for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters()}
     return {index for index, parameter in enumerate(parameters) if parameter.is_cuda and id(parameter) in recurrent}
 
 
