@@ -75,7 +75,8 @@ def _joining() -> Iterator[torch.device]:
             "but NCCL needs one for each. Pass --nproc-per-node gpu."
         )
     device = torch.device("cuda", local_rank()) if gpus.count() else torch.device("cpu")
-    gpus.select(local_rank())
+    if device.type == "cuda":
+        gpus.select(local_rank())
     dist.init_process_group("nccl" if gpus.count() else "gloo", timeout=_TIMEOUT)
     try:
         yield device
