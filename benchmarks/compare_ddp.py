@@ -26,9 +26,7 @@ import json
 import os
 import statistics
 import sys
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -36,9 +34,8 @@ from anabranch.strategies.catalogue import find
 from harness import report
 from harness.candidate import ROOT, pick_cores, pinned_to
 from harness.group import GroupSpec, ProcessGroup, start_groups
-from harness.launchers import Launcher, OneMachine, TwoHosts
+from harness.launchers import Launcher, open_launcher
 from harness.networks import BATCH, NETWORKS
-from harness.rig import Rig
 
 DDP, ALONE = "DDP, Gloo", "no communication"
 SLOW_NETWORK_VARIANTS: tuple[tuple[str, Mapping[str, Any]], ...] = (
@@ -109,18 +106,6 @@ def build_row(network: str, group: ProcessGroup, ddp: ProcessGroup, alone: Proce
 
 
 # Candidates
-
-
-@contextmanager
-def open_launcher(rig: Path | None, mbit: int) -> Iterator[Launcher]:
-    """Yield a launcher for this machine, or for two hosts that exist until the context exits."""
-    with tempfile.TemporaryDirectory(prefix="compare-ddp-") as private:
-        if rig is None:
-            yield OneMachine(private)
-            return
-        hosts = Rig(rig, mbit, Path(private))
-        with hosts.up():
-            yield TwoHosts(hosts)
 
 
 def iter_candidates(launcher: Launcher, variants: Sequence[tuple[str, Mapping[str, Any]]]) -> Iterator[GroupSpec]:

@@ -5,11 +5,13 @@ Arguments: the fields of `Job` as JSON, and the socket address.
 
 import json
 import os
+import statistics
 import sys
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import IO, Any
 
 import torch
@@ -25,6 +27,7 @@ from anabranch.utils.launch_info import get_launcher_rank
 from harness.hooks import compress_to_bf16
 from harness.memory import MemoryMeter
 from harness.rank import connect
+from harness.torchft_site import torchft_diloco
 
 RATE, WEIGHT_DECAY, HEAD_WIDTH, LENGTH = 3e-4, 0.01, 64, 64
 Loss = Callable[[Tensor, Tensor], Tensor]
@@ -35,7 +38,7 @@ class Job:
     """Training run of one candidate.
 
     Attributes:
-        api: "plain", "ddp", "spread" or "fit".
+        api: "plain", "ddp", "spread", "fit" or "torchft".
         strategy: Name of the strategy, for "spread" and "fit".
         options: Options of the strategy. For "ddp", the arguments of `wrap_in_ddp`.
         width: Width of the residual stream. The vocabulary is six times as large.
@@ -87,11 +90,12 @@ class PacedLoss:
     def __init__(self, lines: IO[str], turns: list[int], memory: MemoryMeter) -> None:
         self._lines, self._turns, self._memory = lines, iter(turns), memory
         self._steps = self._remaining = 0
-        self._began = 0.0
+        self._starts: list[float] = []  # of the steps of this turn
 
     def __call__(self, logits: Tensor, targets: Tensor) -> Tensor:
         loss = cross_entropy(logits, targets)
         if loss.requires_grad:  # not an evaluation
+            self._starts.append(time.perf_counter())
             if not self._remaining:
                 self._change_turns(loss.item())
             self._remaining -= 1
@@ -99,13 +103,14 @@ class PacedLoss:
 
     def _change_turns(self, loss: float) -> None:
         if self._steps:
-            seconds = (time.perf_counter() - self._began) / self._steps
+            steps = [end - start for start, end in pairwise(self._starts)]
+            reply = {"seconds": statistics.mean(steps), "pause": max(steps) - statistics.median(steps), "loss": loss}
             self._memory.sample()
-            print(json.dumps({"seconds": seconds, "loss": loss}), file=self._lines, flush=True)
+            print(json.dumps(reply), file=self._lines, flush=True)
         if not self._lines.readline():
             os._exit(1)  # The controller has gone, and an orderly exit would wait for the other rank.
         self._steps = self._remaining = next(self._turns, -1)  # After the last turn, training runs to its end.
-        self._began = time.perf_counter()
+        self._starts = [time.perf_counter()]
 
 
 def main() -> None:
@@ -155,12 +160,18 @@ def train(job: Job, loss: Loss) -> nn.Module:
     rank = get_launcher_rank()
     module = wrap_in_ddp(model, **job.options) if job.api == "ddp" else model
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=WEIGHT_DECAY, fused=True)
-    with anabranch.spread(model, optimizer, job.strategy, **job.options) if job.api == "spread" else nullcontext():
+    with attach_strategy(job, model, optimizer):
         for inputs, targets in zip(x[rank::2].split(job.batch), y[rank::2].split(job.batch), strict=True):
             optimizer.zero_grad(set_to_none=True)
             loss(module(inputs), targets).backward()
             optimizer.step()
     return model
+
+
+def attach_strategy(job: Job, model: nn.Module, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
+    if job.api == "torchft":
+        return torchft_diloco(model, optimizer, **job.options)
+    return anabranch.spread(model, optimizer, job.strategy, **job.options) if job.api == "spread" else nullcontext()
 
 
 def wrap_in_ddp(model: nn.Module, compress: str = "none", *, tuned: bool = True) -> nn.Module:

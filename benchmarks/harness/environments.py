@@ -11,6 +11,7 @@ from harness.candidate import ROOT
 CONSTRAINTS = ROOT.parent / "constraints.txt"
 CACHE = Path.home() / ".cache" / "anabranch-benchmarks"
 TORCH = "torch==2.13.0"
+TORCHFT = ("torchft==0.2.0", "opentelemetry-exporter-otlp-proto-http", "opentelemetry-sdk")
 DONE = "installed"  # marker file of a complete environment
 
 
@@ -109,6 +110,18 @@ def environment(peer: Peer, folder: Path, python: str = sys.executable, torch_in
             print(f"{peer.package} {reasons[-1]}", flush=True)
             shutil.rmtree(home, ignore_errors=True)
     raise NotInstalled("; ".join(reasons))
+
+
+def install_torchft() -> Path:
+    """Return a cached directory for PYTHONPATH that holds torchft, which then uses this environment's torch."""
+    home = CACHE / f"{TORCHFT[0].replace('==', '-')}-py{python_version(sys.executable)}"
+    if not (home / DONE).exists():
+        print(f"installing {TORCHFT[0]} in {home} …", flush=True)
+        pip = [sys.executable, "-m", "pip", "install", "-q", "--upgrade", "--target", str(home)]
+        _run([*pip, *TORCHFT[1:]])
+        _run([*pip, "--no-deps", TORCHFT[0]])
+        (home / DONE).touch()
+    return home
 
 
 def python_version(python: str) -> str:

@@ -3,7 +3,10 @@
 import itertools
 import os
 import sys
-from collections.abc import Mapping, Sequence
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Protocol
 
 from anabranch.utils.launch import find_mpirun, mpirun_command
@@ -74,3 +77,15 @@ class TwoHosts:
 
     def alone(self, program: Sequence[str]) -> Commands:
         return tuple([*self._rig.on(host), sys.executable, *program] for host in HOSTS)
+
+
+@contextmanager
+def open_launcher(rig: Path | None, mbit: int, delay_ms: float = 0) -> Iterator[Launcher]:
+    """Yield a launcher for this machine, or for two hosts that exist until the context exits."""
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as private:
+        if rig is None:
+            yield OneMachine(private)
+            return
+        hosts = Rig(rig, mbit, Path(private), delay_ms=delay_ms)
+        with hosts.up():
+            yield TwoHosts(hosts)

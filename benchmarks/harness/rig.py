@@ -6,6 +6,7 @@ The scripts must support these commands:
 - `rigrun.sh RANKS RANKS-PER-HOST OPTIONS -- COMMAND` runs mpirun across the hosts.
 - `rig.sh on mph1 COMMAND` runs a command on one host.
 - `rig.sh down` removes the hosts.
+- `rig_delay.py 2 DELAY-MS MBIT` creates the same hosts with a delay, prints a line, and removes them on SIGTERM.
 """
 
 import itertools
@@ -33,12 +34,14 @@ class Rig:
         mbit: Speed of each link in Mbit/s.
         private: Directory of this run for the rig's state and for shared memory.
         per_host: Number of ranks on each host.
+        delay_ms: One-way delay of the link.
     """
 
     scripts: Path
     mbit: int
     private: Path
     per_host: int = 1
+    delay_ms: float = 0
 
     @property
     def environment(self) -> dict[str, str]:
@@ -71,6 +74,16 @@ class Rig:
         existing = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout.split()
         if existing:  # Taking the rig down would destroy these unrelated namespaces.
             raise SystemExit(f"Network namespaces already exist ({', '.join(existing[:3])}, …). Remove them first.")
+        if self.delay_ms:
+            command = [sys.executable, str(self.scripts / "rig_delay.py"), "2", str(self.delay_ms), str(self.mbit)]
+            with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as switch:
+                try:
+                    switch.stdout.readline()
+                    yield
+                finally:
+                    switch.terminate()
+                    switch.stdout.read()
+            return
         try:
             subprocess.run([script, "up", "2"], env=environment, check=True)
             yield
