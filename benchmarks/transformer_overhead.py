@@ -17,8 +17,8 @@ The model consists of torch's own layers, and is trained with AdamW on 128 token
 
 Each candidate trains one model, and pauses without using the CPU while the others take their turns. The first turn is
 a warm-up. A turn of the DiLoCo variants spans one whole period. Times are those of the slower rank, as medians over the
-rounds. Ratios are medians of the per-round ratios. A *synchronization* of `diloco` or `torchft` is the excess of a turn's
-longest step over its median step, on the rank that waited less.
+rounds. Ratios are medians of the per-round ratios. A *synchronization* of `diloco` or `torchft` is the excess of a
+turn's longest step over its median step, on the rank that waited less.
 
 Memory is the peak resident size of the whole run on the rank that needs more, in multiples of the size of the weights.
 It excludes what the process held after it had trained a tiny model in the same way: imports and compiled kernels. RSS

@@ -11,7 +11,7 @@ from harness.candidate import ROOT
 CONSTRAINTS = ROOT.parent / "constraints.txt"
 CACHE = Path.home() / ".cache" / "anabranch-benchmarks"
 TORCH = "torch==2.13.0"
-TORCHFT = ("torchft==0.2.0", "opentelemetry-exporter-otlp-proto-http", "opentelemetry-sdk")
+TORCHFT = ("torchft==0.2.0", "opentelemetry-exporter-otlp-proto-http==1.39.1", "opentelemetry-sdk==1.39.1")
 DONE = "installed"  # marker file of a complete environment
 
 

@@ -31,6 +31,7 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.sharing import broadcast_module, share_module_tensors
 from anabranch.simulation.cluster import Cluster
+from anabranch.simulation.cluster.toml import with_saved_prices
 from anabranch.simulation.stage import (
     ClusterBackend,
     SimulationContext,
@@ -161,6 +162,8 @@ def _set_up_and_train(
         _check_no_inference_tensors(module)
         if comm:
             _broadcast_initial_weights(comm, module, config)
+    if cluster and resume and config.run.out is not None:
+        cluster = with_saved_prices(cluster, RunDirectory(Path(config.run.out)).cluster)
     get_stage = cache(lambda run: make_simulation_context(run, cluster, tasks_per_node) if cluster else None)
 
     def open_folder(run: ResolvedRun) -> RunDirectory | None:

@@ -11,6 +11,7 @@ from anabranch.experiments.output import write_html_report
 from anabranch.experiments.runner import DurationEstimator
 from anabranch.simulation.auto_split import is_auto_parallel, resolve_auto_for_simulation
 from anabranch.simulation.cluster import Cluster, customize_cluster
+from anabranch.simulation.cluster.toml import with_saved_prices
 from anabranch.simulation.plots import draw_sweep
 from anabranch.simulation.runner import Sweep
 from anabranch.simulation.stage import (
@@ -63,6 +64,8 @@ def main(arguments: Sequence[str]) -> int:
     results = ("--cluster", options.cluster, files.cluster.name), ("--config", options.config, files.options.name)
     check_inputs_not_overwritten(folder, files.conditions.name, *results)
     traced = choose_traced_count(counts, options.trace)
+    if not options.timing_only:  # That always starts from scratch.
+        cluster = with_saved_prices(cluster, files.cluster)
     sweep = Sweep(folder, cluster, options.tasks_per_node, options.target_error, options.timing_only)
     prepare = partial(sweep.prepare, config, counts)
     stages = call_without_weights(prepare) if options.timing_only else prepare()

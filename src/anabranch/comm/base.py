@@ -20,6 +20,7 @@ A communicator may also have the optional members below. If a member is missing 
     start_allreduce function that starts a non-blocking allreduce        `allreduce`, which blocks
     background_sums whether it sums in rank order, in another thread     False
     has_long_link   whether a round trip is slow (see `long_link.py`)    False
+    link_usage      the `LinkUsage` of that link so far                  None
 
 Access them through the functions in this module, which apply the defaults. A wrapper should forward these members.
 `anabranch.comm.slices` describes the optional methods `reduce_scatter` and `allgather_slices`.
@@ -231,6 +232,16 @@ class TimeSpent(NamedTuple):
     """Seconds spent waiting for other ranks and for transfers, or None if the backend cannot measure them."""
 
 
+class LinkUsage(NamedTuple):
+    """The bytes that one rank has sent over a long link, and the seconds in which its transfers were under way.
+
+    A transfer counts until this rank notices its end, so the seconds include waits for a slower site.
+    """
+
+    sent: int
+    seconds: float
+
+
 class VirtualTime(Protocol):
     """The interface through which a simulated rank reads and advances its virtual clock."""
 
@@ -346,6 +357,23 @@ def has_long_link(comm: Communicator) -> bool:
     return bool(getattr(comm, "has_long_link", False))
 
 
+def get_link_usage(comm: Communicator) -> LinkUsage | None:
+    """Return this rank's usage of the long link of `comm` so far, or None if it has no such link."""
+    return cast(LinkUsage | None, getattr(comm, "link_usage", None))
+
+
+def post_flags(comm: Communicator, flags: Tensor, op: Op) -> Request:
+    """Start reducing the few CPU numbers `flags` over all ranks in place. Collective.
+
+    On a long link this does not wait, so the flags travel with the data that follow. A rank that does not need the
+    result may drop the request.
+    """
+    if has_long_link(comm):
+        return start_allreduce(comm, flags, op)
+    comm.allreduce(flags, op)
+    return CompletedRequest()
+
+
 def split_by_node(comm: Communicator) -> Communicator:
     """Return a communicator of the ranks that can share memory with this rank, in rank order. Collective."""
     member = _get_optional_member(comm, "split_by_node", deprecated_name="of_node")
@@ -381,6 +409,27 @@ class RequestGroup:
         while self._pending:
             self._pending[0].wait()
             del self._pending[0]
+
+
+class ChainedRequest:
+    """A request that calls `then` once, when it finds that `request` has completed."""
+
+    def __init__(self, request: Request, then: Callable[[], object]) -> None:
+        self._pending: tuple[Request, Callable[[], object]] | None = request, then
+
+    def done(self) -> bool:
+        """Return whether the operation has completed, without blocking."""
+        if self._pending and self._pending[0].done():
+            self.wait()
+        return self._pending is None
+
+    def wait(self) -> None:
+        """Block until the operation has completed."""
+        if self._pending:
+            request, then = self._pending
+            request.wait()
+            self._pending = None
+            then()
 
 
 def exchanges_directly(comm: Communicator, x: Tensor) -> bool:

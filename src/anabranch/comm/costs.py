@@ -34,7 +34,8 @@ class Links(Protocol):
     """The interface of a simulated network, which computes how long transfers and collectives take.
 
     Each running simulation has its own instance, which may track how long each link is busy. The optional method
-    `half_precision_collective` replaces `collective` for 16-bit floats, whose partial sums are twice as large.
+    `half_precision_collective` replaces `collective` for 16-bit floats, whose partial sums are twice as large. The
+    optional `is_long(one, other)` tells whether two ranks use the transport for long links.
     """
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:

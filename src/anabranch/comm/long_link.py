@@ -14,7 +14,7 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Op, Request, RequestGroup
+from anabranch.comm.base import ChainedRequest, LinkUsage, Op, Request, RequestGroup
 from anabranch.comm.chain import Channel
 from anabranch.comm.reduce import compute_chunks, reduce_in_order
 from anabranch.errors import UsageError
@@ -24,6 +24,9 @@ CONNECTIONS = "ANABRANCH_CONNECTIONS"
 
 SMALL_BYTES = 16 << 10
 """The size up to which a tensor is sent to all ranks at once."""
+
+MAX_UNREAD = 3
+"""The number of small reductions that a rank may have started without waiting for them."""
 
 _MIN_ROUND_TRIP = 0.005  # Seconds. Within a data center, the library's own collectives fill the link.
 _SECONDS_PER_CONNECTION = 0.025  # A TCP window of 4 MB, Linux's default, then carries 1.3 Gbit/s over all of them.
@@ -50,7 +53,8 @@ def choose_connections(round_trip: float, ranks: int = 2) -> int:
     """Return the number of connections to each peer for a round trip of that many seconds, or 0 for a short link."""
     if round_trip < _MIN_ROUND_TRIP:
         return 0
-    return min(max(2, round(round_trip / _SECONDS_PER_CONNECTION / (ranks - 1))), _MAX_CHOSEN)
+    total = min(max(2, round_trip / _SECONDS_PER_CONNECTION), _MAX_CHOSEN)
+    return max(1, round(total / (ranks - 1)))  # More would only compete for the link, and make it lose packets.
 
 
 def time_exchange(channel: Channel) -> float:
@@ -67,20 +71,50 @@ def time_exchange(channel: Channel) -> float:
     return min(times[2] - times[0], times[4] - times[2]) / 2
 
 
+class LinkMeter:
+    """A record of the transfers on all long links of a process, apart from small collectives."""
+
+    def __init__(self) -> None:
+        self._sent, self._seconds, self._transfers, self._since = 0, 0.0, 0, 0.0
+
+    def read(self) -> LinkUsage:
+        """Return the totals so far."""
+        return LinkUsage(self._sent, self._seconds + (time.perf_counter() - self._since) * bool(self._transfers))
+
+    def begin(self, sent: int = 0) -> None:
+        """Count the start of a transfer that sends `sent` bytes."""
+        self._seconds, self._since = self.read().seconds, time.perf_counter()
+        self._sent, self._transfers = self._sent + sent, self._transfers + 1
+
+    def end(self) -> None:
+        """Count the end of a transfer."""
+        self._seconds, self._since, self._transfers = self.read().seconds, time.perf_counter(), self._transfers - 1
+
+
 class LongLink(ABC):
     """Collectives on flat CPU tensors, over the messages of a subclass. Both sides know the size of each message.
 
-    They need at most 16 MB of buffers for each of the `connections`, however long the tensor is. `round_trip` is in
-    seconds.
+    They need at most 16 MB of buffers for each connection, however long the tensor is. `connections` is their number
+    for each peer, and `round_trip` is in seconds.
     """
 
-    def __init__(self, rank: int, size: int, connections: int, round_trip: float) -> None:
+    def __init__(self, rank: int, size: int, connections: int, round_trip: float, meter: LinkMeter) -> None:
         self.rank, self.size, self.connections, self.round_trip = rank, size, connections, round_trip
         self._in_flight = 2 * _MIN_IN_FLIGHT  # pieces
         self._peers = [peer for peer in range(size) if peer != rank]
+        self.meter, self._unread = meter, deque[Request]()
+
+    @property
+    def _max_in_flight(self) -> int:
+        return max(self.connections, min(self.connections * len(self._peers), _MAX_CHOSEN)) * _PIECES_PER_CONNECTION
+
+    def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
+        """Start sending `x` to rank `to`."""
+        self.meter.begin(x.nbytes)
+        return ChainedRequest(self._start_sending(x, to, tag), self.meter.end)
 
     @abstractmethod
-    def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
+    def _start_sending(self, x: Tensor, to: int, tag: int) -> Request:
         """Start sending `x` to rank `to`."""
 
     @abstractmethod
@@ -88,17 +122,32 @@ class LongLink(ABC):
         """Start receiving into `out` from rank `source`."""
 
     @abstractmethod
+    def _start_gathering(self, x: Tensor) -> tuple[Tensor, Request]:
+        """Start sending a copy of the small flat `x` to all ranks, and return the rows that the request will fill."""
+
     def gather_small(self, x: Tensor) -> Tensor:
         """Return every rank's flat `x`, of at most `SMALL_BYTES`, as rows. This takes half a round trip."""
+        rows, request = self._start_gathering(x)
+        request.wait()
+        return rows
+
+    def start_small_allreduce(self, x: Tensor, op: Op) -> Request:
+        """Start reducing `x`, of at most `SMALL_BYTES`, over all ranks in place. The caller may drop the request."""
+        rows, gathering = self._start_gathering(x)
+        self._unread.append(request := ChainedRequest(gathering, lambda: reduce_in_order(rows, op, x)))
+        if len(self._unread) > MAX_UNREAD:
+            self._unread.popleft().wait()
+        return request
 
     def allreduce(self, x: Tensor, op: Op) -> None:
         """Reduce `x` over all ranks, in place."""
         if x.nbytes <= SMALL_BYTES:
             reduce_in_order(self.gather_small(x), op, x)
             return
-        pieces, limit = _split(x), self.connections * _PIECES_PER_CONNECTION
+        pieces, limit = _split(x), self._max_in_flight
         unsent, sent, replies = deque[_Piece](), deque[_Piece](), list[Request]()
         first_arrival = 0.0
+        self.meter.begin()  # A send ends when its bytes are in the socket's buffer, long before they arrive.
         for number in range(len(pieces)):
             # Receives run further ahead than sends, because a request for data queues behind this rank's own data.
             unsent.extend(
@@ -113,6 +162,17 @@ class LongLink(ABC):
                 # One round trip's worth fills the link. With more, several senders would overflow a receiver's queue.
                 self._in_flight = max(_MIN_IN_FLIGHT, 1 + math.ceil(number * self.round_trip / elapsed))
         RequestGroup(replies).wait()
+        self.meter.end()
+
+    def allgather(self, x: Tensor, rows: Tensor) -> None:
+        """Store every rank's flat `x` in `rows` [size, n]."""
+        if x.nbytes <= SMALL_BYTES:
+            rows.copy_(self.gather_small(x))
+            return
+        receives = [self.irecv(rows[rank], rank, _RESULT) for rank in self._peers]
+        rows[self.rank] = x
+        sends = [self.isend(x, rank, _RESULT) for rank in self._peers]
+        RequestGroup(receives + sends).wait()
 
     def broadcast(self, x: Tensor, root: int) -> None:
         """Overwrite `x` with that of rank `root`. Each rank passes the pieces on to the next as they arrive."""
@@ -120,7 +180,7 @@ class LongLink(ABC):
             x.copy_(self.gather_small(x)[root])
             return
         pieces, previous, following = _split(x), (self.rank - 1) % self.size, (self.rank + 1) % self.size
-        window, receives, sends = self.connections * _PIECES_PER_CONNECTION, deque[Request](), deque[Request]()
+        window, receives, sends = self._max_in_flight, deque[Request](), deque[Request]()
         for step in range(-window, len(pieces)):
             if self.rank != root and step + window < len(pieces):
                 receives.append(self.irecv(pieces[step + window], previous, _RESULT))

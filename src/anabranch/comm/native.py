@@ -110,6 +110,8 @@ class NativeCommunicator(CommunicatorWrapper):
     def _reduce(self, x: Tensor, op: Op, *, blocking: bool) -> Request:
         is_sum, on_device = op in ("sum", "mean") and x.is_floating_point(), x.device.type == self.reduces_on
         if not (on_device or (is_sum and self._library)):
+            if not blocking:
+                return base.start_allreduce(self._comm, x, op)
             self._comm.allreduce(x, op)
             return CompletedRequest()
         checks.check_reduction(x, op)
@@ -127,7 +129,14 @@ class NativeCommunicator(CommunicatorWrapper):
             return _DeviceRequest(self._group.allreduce([x]))
         total = x.float() if x.dtype in HALF else x
         request = _DeviceRequest(self._group.allreduce([total])) if on_device else self._sum(total, blocking=blocking)
-        return _PendingResult(request, total, x, self.size if op == "mean" else 1)
+
+        def store() -> None:
+            if op == "mean":
+                divide(total, self.size)
+            if total is not x:
+                x.copy_(total)
+
+        return base.ChainedRequest(request, store)
 
     def _sum(self, x: Tensor, *, blocking: bool) -> Request:
         assert self._library is not None
@@ -199,26 +208,3 @@ class _DeviceRequest:
 
     def wait(self) -> None:
         self._work.wait()
-
-
-class _PendingResult:
-    """A sum into `total` that, once it has completed, is divided by `divisor` and stored in `out`."""
-
-    def __init__(self, request: Request, total: Tensor, out: Tensor, divisor: int) -> None:
-        self._request: Request | None = request
-        self._total, self._out, self._divisor = total, out, divisor
-
-    def done(self) -> bool:
-        if self._request and self._request.done():
-            self.wait()
-        return self._request is None
-
-    def wait(self) -> None:
-        if self._request is None:
-            return
-        self._request.wait()
-        self._request = None
-        if self._divisor != 1:
-            divide(self._total, self._divisor)
-        if self._total is not self._out:
-            self._out.copy_(self._total)

@@ -61,7 +61,7 @@ class StagingCommunicator(CommunicatorWrapper):
             return base.start_allreduce(self._comm, x, op)
         checks.check_tensor(x, "allreduce")
         staged = self._copy_to_cpu(x)
-        return _StagedReceive(base.start_allreduce(self._comm, staged, op), staged, x)
+        return _copy_after(base.start_allreduce(self._comm, staged, op), staged, x)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
         if x.device.type == self.reduces_on:
@@ -99,7 +99,7 @@ class StagingCommunicator(CommunicatorWrapper):
             return self._comm.irecv(out, source, tag)
         checks.check_tensor(out, "recv")
         staged = self._allocate_on_cpu(out)
-        return _StagedReceive(self._comm.irecv(staged, source, tag), staged, out)
+        return _copy_after(self._comm.irecv(staged, source, tag), staged, out)
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
         """Open memory that all ranks share, initialized from a CPU tensor. Raise Unsupported for a GPU tensor."""
@@ -153,26 +153,9 @@ class StagingCommunicator(CommunicatorWrapper):
             yield _StagedWindow(window, self) if on_device else window
 
 
-class _StagedReceive:
-    """A request that receives into a CPU buffer and copies the data to the device tensor `out` on completion."""
-
-    def __init__(self, request: Request, staged: Tensor, out: Tensor) -> None:
-        self._request, self._staged, self._out = request, staged, out
-        self._copied = False
-
-    def done(self) -> bool:
-        if self._request.done():
-            self._copy_to_device()
-        return self._copied
-
-    def wait(self) -> None:
-        self._request.wait()
-        self._copy_to_device()
-
-    def _copy_to_device(self) -> None:
-        if not self._copied:
-            self._copied = True
-            self._out.copy_(self._staged)
+def _copy_after(request: Request, staged: Tensor, out: Tensor) -> Request:
+    """Return a request that copies the CPU buffer `staged` to the device tensor `out` when `request` completes."""
+    return base.ChainedRequest(request, lambda: out.copy_(staged))
 
 
 class _StagedWindow:
@@ -204,7 +187,7 @@ class _StagedWindow:
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
         staged = self._staging._allocate_on_cpu(out)
-        return _StagedReceive(self._window.start_get(owner, staged, start), staged, out)
+        return _copy_after(self._window.start_get(owner, staged, start), staged, out)
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
         return self._window.start_accumulate(owner, self._staging._copy_to_cpu(x), start)

@@ -86,12 +86,12 @@ def compute_checksum(tensor: Tensor) -> int:
 
 def hash_tensors(tensors: Iterable[Tensor]) -> list[int]:
     """Return a 62-bit hash of each tensor's elements. It is computed on their device, and is the same on any device."""
-    sums = [_sum_weighted_words(x) for x in tensors]
+    sums = [hash_on_device(x) for x in tensors]
     pairs = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else []
     return [(first % 2**31) << 31 | second % 2**31 for first, second in pairs]
 
 
-def _sum_weighted_words(tensor: Tensor) -> Tensor:
+def hash_on_device(tensor: Tensor) -> Tensor:
     """Return two sums, modulo 2^32, of the 16-bit words of `tensor` times numbers that depend on their positions."""
     content = tensor.detach().contiguous().view(-1).view(torch.uint8)
     words = content.view(torch.int16) if tensor.itemsize > 1 and len(content) else content

@@ -105,6 +105,11 @@ class Around(ABC):
         return base.has_long_link(self._comm)
 
     @property
+    def link_usage(self) -> base.LinkUsage | None:
+        """The traffic of this rank on long links so far, or None if there is no such link."""
+        return base.get_link_usage(self._comm)
+
+    @property
     def background_sums(self) -> bool:
         """Whether `start_allreduce` sums in rank order while this rank computes."""
         return hasattr(self, "start_allreduce") and base.sums_in_background(self._comm)

@@ -8,7 +8,7 @@ from anabranch.planning import table
 from anabranch.planning.result import PLAN_FILE, Plan
 from anabranch.training.run_directory import unreadable_error
 from anabranch.utils.charts import Axis, Series
-from anabranch.utils.formatting import format_three_digits
+from anabranch.utils.formatting import format_bit_rate, format_bytes, format_three_digits
 
 GIGABITS_PER_BYTE = 8e-9
 
@@ -48,11 +48,11 @@ def _build_tiles(plan: Plan) -> tuple[Tile, ...]:
     if (fastest := table.find_fastest(plan)) is None:
         return ()
     name, step, total, utilization, _, memory, *_ = table.make_cells(plan, fastest)
-    capacity = f"of {table.format_bytes(plan.device_memory)}" if plan.device_memory else ""
+    capacity = f"of {format_bytes(plan.device_memory)}" if plan.device_memory else ""
     return (
         Tile("Total time", total, name),
         Tile("Step time", step, f"{plan.steps:,} steps"),
-        Tile("Utilization", utilization, f"at {table.format_bit_rate(plan.bandwidth)}"),
+        Tile("Utilization", utilization, f"at {format_bit_rate(plan.bandwidth)}"),
         Tile(f"Memory per {table.get_device_kind(plan)}", memory, capacity),
     )
 
@@ -90,9 +90,7 @@ def _build_bandwidth_section(plan: Plan) -> Section | None:
     positions = sorted({float(x) for curve in series for x in curve.x})
     target = [100 * plan.target_utilization] * len(positions)
     series.append(Series(f"{plan.target_utilization:.0%}", positions, target, reference=True, markers=False))
-    note = (
-        f"The cluster has {table.format_bit_rate(plan.bandwidth)} {plan.link}. The latency is the same at all points."
-    )
+    note = f"The cluster has {format_bit_rate(plan.bandwidth)} {plan.link}. The latency is the same at all points."
     x, y = Axis(f"bandwidth {plan.link} (Gbit/s)", log=True), Axis("utilization (%)", from_zero=True)
     chart = build_line_chart("utilization", "Utilization against bandwidth", note, series, x, y)
     return Section("bandwidth", "Bandwidth", (), (chart,))

@@ -1,13 +1,13 @@
 """The text of a plan: its setting, table and notes. `print(plan)`, `anabranch plan` and the HTML report share it."""
 
-import math
-from collections.abc import Sequence
-
 from anabranch.planning.figures import PlanFigures, PlanRow
 from anabranch.utils.formatting import (
     COLUMNS,
+    format_bit_rate,
+    format_bytes,
     format_count,
     format_duration,
+    format_large_count,
     format_three_digits,
     wrap_lines,
 )
@@ -142,32 +142,9 @@ def format_share(fraction: float) -> str:
     return "<0.1%" if 0 < fraction < 0.0005 else "100%" if 0.9995 <= fraction < 1.0005 else f"{fraction:.1%}"
 
 
-def format_bytes(size: float) -> str:
-    """Format a number of bytes with a decimal prefix, such as '1.25 PB'."""
-    return _format_scaled(size, (" B", " kB", " MB", " GB", " TB", " PB", " EB"))
-
-
 def format_capacity(size: float) -> str:
     """Format a device's memory in GB, like the table, and in GiB, which data sheets call GB."""
     return f"{format_bytes(size)} ({size / 2**30:.3g} GiB)"
-
-
-def format_bit_rate(bytes_per_second: float) -> str:
-    """Format a bandwidth as `--bandwidth` accepts it, such as '10 Gbit/s'."""
-    if bytes_per_second == math.inf:
-        return "unlimited"
-    return _format_scaled(8 * bytes_per_second, (" bit/s", " kbit/s", " Mbit/s", " Gbit/s", " Tbit/s", " Pbit/s"))
-
-
-def format_large_count(count: float) -> str:
-    """Format a number of parameters or tokens, such as '6.74B' or '1T'."""
-    return _format_scaled(count, ("", "K", "M", "B", "T"))
-
-
-def _format_scaled(value: float, units: Sequence[str]) -> str:
-    power = sum(value >= 0.9995 * 1000**exponent for exponent in range(1, len(units)))
-    scaled = value / 1000**power
-    return f"{scaled:.3g}{units[power]}" if scaled < 999.5 else f"{scaled:,.0f}{units[power]}"
 
 
 def _format_required_bandwidth(row: PlanRow) -> str:

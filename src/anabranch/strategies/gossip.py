@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from anabranch.comm.base import Communicator, start_exchange
+from anabranch.comm.base import Communicator, SizedTag, start_exchange
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import Exchange, declared
@@ -26,7 +26,7 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 Graph = Literal["ring", "random", "exponential"]
-_WEIGHTS = 120  # tag
+_WEIGHTS = SizedTag(120)
 
 
 @declared("gossip", "decentralized SGD: each worker averages its weights with a few neighbors", self_contained=True)

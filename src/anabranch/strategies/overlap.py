@@ -1,10 +1,13 @@
 """The choice of whether to send gradients during the backward pass, if the user has left it open."""
 
 import torch
+from torch import Tensor
 
-from anabranch.comm.base import Communicator, get_virtual_time, is_native
+from anabranch.comm.base import Communicator, get_virtual_time, has_long_link, is_native
+from anabranch.comm.compression import NONE
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.compression.mean import BUCKET
+from anabranch.comm.compression.pair_mean import can_average_in_pair
 from anabranch.comm.nodes import get_node_id
 from anabranch.objectives import Objective, Wrapped
 from anabranch.utils.fields import DefaultFalse
@@ -27,15 +30,18 @@ def resolve_overlap(
     """
     if not isinstance(overlap, DefaultFalse):
         return overlap
-    w = objective.weights
+    return possible and _has_backward_pass(objective) and does_overlap_pay(objective.weights, comm, compress)
+
+
+def does_overlap_pay(w: Tensor, comm: Communicator, compress: str = NONE) -> bool:
+    """Return whether the gradient of the weights `w` [P] is best sent during the backward pass. Collective."""
     return (
-        possible
-        and comm.size == 2
+        comm.size == 2
         and len(w) > BUCKET
         and (w.is_cpu or w.is_meta)  # each bucket would make the host wait for the GPU
         and w.itemsize >= 4  # buckets would add half precision with other rounding
         and not (parse_powersgd_rank(compress) or is_native(comm) or getattr(comm, "over_parts", None))
-        and _has_backward_pass(objective)
+        and (not has_long_link(comm) or can_average_in_pair(comm, w))  # all of its receives start at once
         and _count_nodes(comm) == comm.size
     )
 

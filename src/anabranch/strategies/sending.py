@@ -2,17 +2,18 @@
 
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import replace
+from functools import cache
 from itertools import compress
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, get_untimed
+from anabranch.comm.base import Communicator, get_untimed, post_flags
 from anabranch.comm.compression import NONE, BucketedMean, make_codec
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.compression.mean import LowRankMean
-from anabranch.comm.compression.pair_mean import PairMean, can_average_in_pair
+from anabranch.comm.compression.pair_mean import make_overlapped_mean
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
@@ -193,14 +194,28 @@ def compute_label_weight(objective: Objective, comm: Communicator, batch: Batch)
     The weights are proportional to the labels of each rank's `batch`, and have a mean of 1. The weight is None if no
     labels are padded or masked.
     """
+    get_weight, has_labels = _post_label_counts(objective, comm, batch)
+    return get_weight(), has_labels
+
+
+def _post_label_counts(
+    objective: Objective, comm: Communicator, batch: Batch
+) -> tuple[Callable[[], float | None], bool]:
+    """Start `compute_label_weight`. The weight is a function, so that the counts can travel during the forward pass."""
     if (counted := find_counted(objective)) is None:
-        return None, True
+        return lambda: None, True
     table = torch.zeros(2, comm.size, dtype=torch.float64, device="cpu")
-    table[0, comm.rank], table[1, comm.rank] = counted.count(batch), len(batch)
-    get_untimed(comm).allreduce(table, "sum")
-    counts, sizes = table.tolist()
-    weights = counted.counter.compute_weights(counts, sizes)
-    return None if weights is None else weights[comm.rank], any(counts)
+    table[0, comm.rank], table[1, comm.rank] = (count := counted.count(batch)), len(batch)
+    request = post_flags(get_untimed(comm), table, "sum")
+
+    def get_weight() -> float | None:
+        request.wait()
+        weights = counted.counter.compute_weights(*table.tolist())
+        return None if weights is None else weights[comm.rank]
+
+    if not count:
+        request.wait()
+    return cache(get_weight), bool(count or table[0].any())
 
 
 def check_not_model_parallel(comm: Communicator, feature: str) -> None:
@@ -271,9 +286,9 @@ class Averager:
             check_not_model_parallel(comm, compress)
             self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
             task.keep(f"warm start of {name}", self._gradual.warm, scope="replicated")
-        elif overlap and compress == NONE and can_average_in_pair(comm, w):
-            self._gradual = PairMean(comm, w)
-        elif comm.size > 1 and len(w) and (overlap or compress != NONE):  # an empty shard has no buckets
+        elif overlap and compress == NONE and comm.size > 1 and len(w):
+            self._gradual = make_overlapped_mean(comm, w)
+        elif comm.size > 1 and len(w) and compress != NONE:  # an empty shard has no buckets
             self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)
@@ -329,21 +344,21 @@ class Averager:
         With padded or masked labels, each rank is weighted by its number of labels. This is a collective call.
         """
         objective = self._task.objective
-        weight, self.has_labels = compute_label_weight(objective, self.comm, batch)
+        get_weight, self.has_labels = _post_label_counts(objective, self.comm, batch)
         if not self.has_labels:  # Sending would apply the compression residual.
             return objective.gradient(batch)
 
         def scale(x: Tensor) -> Tensor:
-            return x if weight is None or weight == 1 else x.mul_(weight)
+            return x if (weight := get_weight()) is None or weight == 1 else x.mul_(weight)
 
         if self._balancer:
             with self._balancer.measure_compute(batch):
                 loss, g = objective.gradient(batch)
             by_examples = self._balancer.weight()
-            self._average(g.mul_(by_examples if weight is None else weight))
+            self._average(g.mul_(by_examples if (weight := get_weight()) is None else weight))
         elif self._factors:
             loss, g, factors = objective.gradient_and_factors(batch)
-            if weight is not None:
+            if (weight := get_weight()) is not None:
                 factors = [replace(pair, scale=pair.scale * weight, cost=pair.cost * weight) for pair in factors]
             self._factors(scale(g), factors)
         elif isinstance(buckets := self._gradual, BucketedMean) and self._overlap:
@@ -352,7 +367,7 @@ class Averager:
                 scale(g[start:stop])
                 buckets.mark_ready(g, start, stop)
 
-            loss, g = objective.gradient_in_parts(batch, buckets.mark_ready if weight is None else send)
+            loss, g = objective.gradient_in_parts(batch, send if find_counted(objective) else buckets.mark_ready)
             buckets.finish()
         else:
             loss, g = objective.gradient(batch)

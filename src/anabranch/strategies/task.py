@@ -18,7 +18,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, get_untimed
+from anabranch.comm.base import Communicator, get_untimed, post_flags
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.objectives.wrapped import find_counted
@@ -328,7 +328,10 @@ class Task:
             return local or ()
         unused = torch.zeros(len(self.objective.shapes() or ()), dtype=torch.int32, device="cpu")
         unused[list(local)] = 1
-        get_untimed(comm).allreduce(unused, "sum")
+        request = post_flags(get_untimed(comm), unused, "sum")
+        if not local:  # The answer is known, so a long link costs no wait.
+            return ()
+        request.wait()
         return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
 
     def mark_asynchronous(self) -> None:

@@ -11,7 +11,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Json, TimeSpent, get_time_spent_fn, get_untimed, get_virtual_time
+from anabranch.comm.base import (
+    Communicator,
+    Json,
+    Op,
+    Request,
+    TimeSpent,
+    get_link_usage,
+    get_time_spent_fn,
+    get_untimed,
+    get_virtual_time,
+    post_flags,
+)
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks, list_user_hooks
@@ -39,7 +50,10 @@ class PollSchedule:
 
     Attributes:
         interval: Number of steps between two polls. It is the same on all ranks.
+        unread: On a long link, the requests of the previous poll and their transfer. The next poll reads them.
     """
+
+    unread: tuple[Tensor, Request] | None
 
     def __init__(self) -> None:
         self.interval = 1
@@ -47,7 +61,7 @@ class PollSchedule:
 
     def begin_epoch(self) -> None:
         """Reset the step counter and the timers at the start of an epoch, when the ranks have just synchronized."""
-        self._steps = 0
+        self._steps, self.unread = 0, None
         self._began = self._last = time.monotonic()
 
     def is_due(self) -> bool:
@@ -57,8 +71,8 @@ class PollSchedule:
 
     def propose_interval(self) -> int:
         """Propose the number of steps until the ranks next check for stop requests, and reset the step counter."""
-        before, self._last, self._steps = self._last, time.monotonic(), 0
-        return max(1, int(self.interval * POLL_SECONDS / max(self._last - before, POLL_SECONDS / _MAX_INTERVAL_GROWTH)))
+        before, self._last, steps, self._steps = self._last, time.monotonic(), self._steps, 0
+        return max(1, int(steps * POLL_SECONDS / max(self._last - before, POLL_SECONDS / _MAX_INTERVAL_GROWTH)))
 
     @property
     def is_long_epoch(self) -> bool:
@@ -107,6 +121,7 @@ class RunJournal(NullJournal):
         self._user_hooks = list_user_hooks(callbacks)
         self._clock = comm.clock if virtual else None
         self._time_spent = get_time_spent_fn(comm) if collect_throughput else None
+        self._comm, self._link_start = comm, _read_link_meters(comm)
         progress, folder = checkpoints.restored and checkpoints.restored.progress, checkpoints.folder
         self.finished: list[dict[str, Any]] = list(progress.finished) if progress else []
         self._running: dict[str, Any] = dict(progress.running) if progress else {}
@@ -189,7 +204,7 @@ class RunJournal(NullJournal):
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
         self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position, self._max_steps)
-        self._polls = PollSchedule()
+        self._polls, self._link_start = PollSchedule(), _read_link_meters(self._comm)
         for callback in self._callbacks:
             callback.on_task_begin(self._task)
 
@@ -276,10 +291,22 @@ class RunJournal(NullJournal):
 
     def end(self) -> None:
         self._checkpoints.finish()
+        self._record_link()
         self.finished.append(self._running)
         self._running = {}
         for callback in self._callbacks:
             callback.on_task_end(self.finished[-1]["task"])
+
+    def _record_link(self) -> None:
+        """Add this worker's use of a long link since the task began or was resumed to the task's summary."""
+        if self._link_start is None or (now := _read_link_meters(self._comm)) is None:
+            return
+        totals = torch.cat([now - self._link_start, now.new_ones(1)])
+        self._reduce_over_replica(totals, "sum")
+        sent, sending, working, waiting, shards = totals.tolist()
+        if sent:
+            rate, share = round(sent * shards / sending), round(waiting / (working + waiting), 4)
+            self._running["link"] = {"bytes_sent": int(sent), "bytes_per_second": rate, "waiting": share}
 
     def record_kept_epoch(self, epoch: int, eval_every: int | None = None) -> None:
         """Record in the run summary that training ended by restoring the weights of the best `epoch` (zero-based).
@@ -314,16 +341,24 @@ class RunJournal(NullJournal):
         # Do not poll in a simulation, where waiting for the other ranks would add to the virtual time.
         if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
             return 0, False
+        polls = self._polls
+        if polls.unread and any(decision := self._read_poll(*polls.unread)):
+            return decision
         requests = torch.tensor(
-            [self.stop_signal(), self.checkpoint_due(), self._polls.is_long_epoch, -self._polls.propose_interval()]
+            [self.stop_signal(), self.checkpoint_due(), polls.is_long_epoch, -polls.propose_interval()]
         )
-        self._reduce_requests(requests, comm)
+        polls.unread = requests, post_flags(get_untimed(comm), requests, "max")
+        return (0, False) if self._link_start is not None else self._read_poll(*polls.unread)
+
+    def _read_poll(self, requests: Tensor, transfer: Request) -> tuple[int, bool]:
+        transfer.wait()
+        self._reduce_over_replica(requests, "max")
         signal_number, due, interruptible, interval = requests.tolist()
-        self._polls.interval = -interval
+        self._polls.interval, self._polls.unread = -interval, None
         return (signal_number, bool(due)) if interruptible else (0, False)
 
-    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
-        get_untimed(comm).allreduce(requests, "max")
+    def _reduce_over_replica(self, x: Tensor, op: Op) -> None:
+        """Reduce `x` over the ranks that share this rank's model. There is only one, unless a subclass says so."""
 
     def save(self, state: TaskState, comm: Communicator) -> None:
         if self._memory:
@@ -369,6 +404,12 @@ class RunJournal(NullJournal):
             )
             for callback in self._callbacks:
                 callback.on_task_begin(task)
+
+
+def _read_link_meters(comm: Communicator) -> Tensor | None:
+    """Return the bytes sent and the seconds of sending, working and waiting so far, or None without a long link."""
+    usage, time_spent = get_link_usage(comm), get_time_spent_fn(comm)
+    return torch.tensor([*usage, *time_spent()], dtype=torch.float64, device="cpu") if usage and time_spent else None
 
 
 def _finite_or_none(metric: float | None) -> float | None:

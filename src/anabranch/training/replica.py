@@ -18,7 +18,7 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator, Feature, get_untimed, kill_this_rank
+from anabranch.comm.base import Communicator, Feature, Op, get_untimed, kill_this_rank
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import DBN, RBM
 from anabranch.models.flat import allocate_flat_parameters, flat_parameters
@@ -102,9 +102,8 @@ class LockstepJournal(RunJournal):
         """Return the full model that callbacks can reach, if there is one."""
         raise NotImplementedError
 
-    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
-        super()._reduce_requests(requests, comm)
-        self._replica.allreduce(requests, "max")
+    def _reduce_over_replica(self, x: Tensor, op: Op) -> None:
+        self._replica.allreduce(x, op)
 
     def _max_over_replica(self, value: int) -> int:
         buffer = torch.tensor([int(value)])

@@ -24,6 +24,7 @@ from anabranch.utils.formatting import (
     METRIC_LABELS,
     format_count,
     format_likelihood_lines,
+    format_link_usage,
     format_mfu_peak,
     format_regression_metrics,
     format_throughput,
@@ -178,6 +179,9 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         lines += [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
     lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]
     lines += [line for task in summary["tasks"] for line in _format_traffic(task)]
+    lines += [
+        f"  {'between sites':<22} {format_link_usage(task['link'])}" for task in summary["tasks"] if "link" in task
+    ]
     every = f" every {summary['every']} steps" if summary["every"] else ""
     ranks_text = describe_ranks(
         summary["workers"],

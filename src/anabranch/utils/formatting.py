@@ -1,6 +1,7 @@
 """Formatting of numbers, names and tables for display."""
 
 import csv
+import math
 import os
 from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -148,3 +149,32 @@ def markdown_table(headers: Sequence[str], rows: Iterable[Sequence[str]], left: 
     """Return a Markdown table. Columns whose header is in `left` are left-aligned, and the others right-aligned."""
     lines = [headers, ["---" if header in left else "---:" for header in headers], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
+
+
+def format_bytes(size: float) -> str:
+    """Format a number of bytes with a decimal prefix, such as '1.25 PB'."""
+    return _format_scaled(size, (" B", " kB", " MB", " GB", " TB", " PB", " EB"))
+
+
+def format_bit_rate(bytes_per_second: float) -> str:
+    """Format a bandwidth as `--bandwidth` accepts it, such as '10 Gbit/s'."""
+    if bytes_per_second == math.inf:
+        return "unlimited"
+    return _format_scaled(8 * bytes_per_second, (" bit/s", " kbit/s", " Mbit/s", " Gbit/s", " Tbit/s", " Pbit/s"))
+
+
+def format_large_count(count: float) -> str:
+    """Format a number of parameters or tokens, such as '6.74B' or '1T'."""
+    return _format_scaled(count, ("", "K", "M", "B", "T"))
+
+
+def _format_scaled(value: float, units: Sequence[str]) -> str:
+    power = sum(value >= 0.9995 * 1000**exponent for exponent in range(1, len(units)))
+    scaled = value / 1000**power
+    return f"{scaled:.3g}{units[power]}" if scaled < 999.5 else f"{scaled:,.0f}{units[power]}"
+
+
+def format_link_usage(link: Mapping[str, float]) -> str:
+    """Format the entry "link" of a task's summary."""
+    sent, rate = format_bytes(link["bytes_sent"]), format_bit_rate(link["bytes_per_second"])
+    return f"sent {sent} at {rate}, waited {link['waiting']:.0%} of the time"

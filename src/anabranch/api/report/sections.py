@@ -9,7 +9,7 @@ from anabranch.api.report.page import Chart, Section, Table
 from anabranch.api.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import format_duration, format_three_digits
+from anabranch.utils.formatting import format_duration, format_link_usage, format_three_digits
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 ENVIRONMENT_LABELS = {
@@ -93,13 +93,18 @@ def format_option_value(value: object) -> str:
 def build_time_section(run: Run) -> Section:
     """Build the report section that shows the time of each training phase and the error against time."""
     if not run.summary:
-        text = ("The time per task will be available when the run finishes.",)
-        return Section("time", "Time breakdown", text, tuple(build_time_charts([run])))
+        note = "The time per task will be available when the run finishes."
+        return Section("time", "Time breakdown", (note,), tuple(build_time_charts([run])))
     tasks = run.summary["tasks"]
     charts: list[Chart | Table] = [build_task_time_chart(run.summary), *build_time_charts([run])]
     if run.simulation_metrics:
         charts.append(render_chart(time_shares_chart([run.simulation_metrics])))
-    return Section("time", "Time breakdown", (), (*charts, build_task_table(tasks)))
+    text = tuple(
+        f"Between sites, the first worker {format_link_usage(task['link'])} ({task['task']})."
+        for task in tasks
+        if "link" in task
+    )
+    return Section("time", "Time breakdown", text, (*charts, build_task_table(tasks)))
 
 
 def build_task_time_chart(summary: Json) -> Chart:

@@ -14,7 +14,7 @@ codec, the result is bitwise identical to `Communicator.allreduce`, because the 
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -33,6 +33,7 @@ BUCKET = BLOCK  # Elements in the smallest bucket.
 _MIN_BUCKETS, _MAX_BLOCKS = 8, 32  # Long tensors get buckets of several blocks, to pay for fewer messages.
 _MAX_META_BUCKETS = 32  # A meta tensor with more gets `_MIN_BUCKETS`, so that a large model is simulated quickly.
 _BUNDLES = 8
+_STAGE_BYTES = 32 << 20  # of messages in each stage on a long link: a round trip of 100 ms at 2.5 Gbit/s
 _TO_SERVER, _TO_ALL = SizedTag(110), SizedTag(111)
 _NOTHING = torch.empty(0, device="cpu")
 _META_BYTES = torch.empty(2**60, dtype=torch.uint8, device="meta")
@@ -84,11 +85,29 @@ class BucketedMean:
         if self._shared:
             self._shared(x, self.error)
         elif has_long_link(self._comm):
-            self.begin(x)
-            self.finish()
+            self._stream(x)
         else:
             self.mark_ready(x, 0, len(x))
             self.finish()
+
+    def _stream(self, x: Tensor) -> None:
+        """Average `x` over a long link, in a pipeline that holds the messages of only a few buckets."""
+        buckets, length = self._buckets, max((b.stop - b.start for b in self._buckets), default=1)
+        lead = max(2, _STAGE_BYTES // (self._codec.size(length, x.dtype) if self._codec else length * x.itemsize))
+        stages: list[Callable[[Any], None]] = [
+            lambda bucket: self._expect(x, [bucket]),
+            lambda bucket: bucket.begin(x, self.error),
+            lambda bucket: bucket.wait_for_rows(),
+            lambda bucket: bucket.wait_for_means(),
+        ]
+        for _, stage, number in sorted((n + s * lead, s, n) for s in range(len(stages)) for n in range(len(buckets))):
+            stages[stage](buckets[number])
+        self._end()
+
+    def _expect(self, x: Tensor, buckets: Sequence[object]) -> None:
+        for bucket in buckets if has_long_link(self._comm) else ():
+            if expect := getattr(bucket, "expect", None):
+                expect(x)
 
     @cached_property
     def _shared(self) -> SharedMean | None:
@@ -105,15 +124,14 @@ class BucketedMean:
         for number, bucket in enumerate(self._buckets):
             self._missing[number] -= max(0, min(stop, bucket.stop) - max(start, bucket.start))
         while self._num_started < len(self._buckets) and not self._missing[self._num_started]:
+            self._expect(x, () if self._num_started else self._buckets)
             self._buckets[self._num_started].begin(x, self.error)
             self._num_started += 1
         self._advance()
 
     def begin(self, x: Tensor) -> None:
         """Start sending all buckets of the flat tensor `x`, without blocking."""
-        for bucket in self._buckets if has_long_link(self._comm) else ():
-            if isinstance(bucket, _Bucket):
-                bucket.expect(x)
+        self._expect(x, self._buckets)
         for bucket in self._buckets:
             bucket.begin(x, self.error)
 
@@ -130,11 +148,19 @@ class BucketedMean:
 
         The input is the tensor that was passed to `mark_ready` or `begin`.
         """
+        for _ in self.iter_finished():
+            pass
+
+    def iter_finished(self) -> Iterator[slice]:
+        """Do what `finish` does, and yield each slice of the input tensor as soon as it holds the mean."""
         self.serve()
-        for number, bucket in enumerate(self._buckets):
+        for bucket in self._buckets:
             bucket.wait_for_means()
-            self._missing[number] = bucket.stop - bucket.start
-        self._num_started = 0
+            yield slice(bucket.start, bucket.stop)
+        self._end()
+
+    def _end(self) -> None:
+        self._missing, self._num_started = [bucket.stop - bucket.start for bucket in self._buckets], 0
         if self._charge and self._cost:
             self._charge(self._cost)
 

@@ -1,15 +1,26 @@
 """Bucketed averaging for two ranks, which exchange all values in one round."""
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, RequestGroup, SizedTag, is_native, start_allreduce, sums_in_background
+from anabranch.comm.base import (
+    Communicator,
+    Request,
+    RequestGroup,
+    SizedTag,
+    has_long_link,
+    is_native,
+    start_allreduce,
+    sums_in_background,
+)
 from anabranch.comm.compression.mean import BUCKET, BucketedMean
 from anabranch.comm.reduce import divide
 
 _TAG = SizedTag(112)
 # The peer's values are buffered in full, and a longer tensor gains little from one round less.
-_MAX_LENGTH = 16 * BUCKET
+_MAX_LENGTH, _MAX_DISTANT_LENGTH = 16 * BUCKET, 128 * BUCKET
 # MPI sends a long message only after a handshake, whose reply would queue behind the data that goes the other way. The
 # two directions would then take turns.
 _MESSAGE_LENGTH = 2**15
@@ -17,7 +28,13 @@ _MESSAGE_LENGTH = 2**15
 
 def can_average_in_pair(comm: Communicator, like: Tensor) -> bool:
     """Return whether `PairMean` should average uncompressed tensors such as `like` [P]."""
-    return comm.size == 2 and not is_native(comm) and (len(like) <= _MAX_LENGTH or sums_in_background(comm))
+    is_short = len(like) <= (_MAX_DISTANT_LENGTH if has_long_link(comm) else _MAX_LENGTH)
+    return comm.size == 2 and not is_native(comm) and (is_short or sums_in_background(comm))
+
+
+def make_overlapped_mean(comm: Communicator, like: Tensor) -> BucketedMean:
+    """Return the fastest uncompressed mean of tensors such as `like` [P] that become ready in parts."""
+    return PairMean(comm, like) if can_average_in_pair(comm, like) else BucketedMean(comm, like)
 
 
 class PairMean(BucketedMean):
@@ -36,17 +53,24 @@ class _PairBucket:
     def __init__(self, comm: Communicator, start: int, stop: int) -> None:
         self.start, self.stop, self._comm = start, stop, comm
         self._rows: list[Tensor] = []
-        self._requests = RequestGroup(())
+        self._requests: list[Request] = []
+
+    def expect(self, x: Tensor) -> None:
+        values, peer = x[self.start : self.stop], 1 - self._comm.rank
+        self._rows = [values, torch.empty_like(values)]
+        self._requests = [self._comm.irecv(part, peer, _TAG) for part in self._split(self._rows[1])]
 
     def begin(self, x: Tensor, error: Tensor) -> None:  # noqa: ARG002
         comm, values = self._comm, x[self.start : self.stop]
         if sums_in_background(comm):
-            self._rows, self._requests = [values], RequestGroup([start_allreduce(comm, values)])
+            self._rows, self._requests = [values], [start_allreduce(comm, values)]
             return
-        self._rows, peer = [values, torch.empty_like(values)], 1 - comm.rank
-        receives = [comm.irecv(part, peer, _TAG) for part in torch.split(self._rows[1], _MESSAGE_LENGTH)]
-        sends = [comm.isend(part, peer, _TAG) for part in torch.split(values, _MESSAGE_LENGTH)]
-        self._requests = RequestGroup(receives + sends)
+        if not self._rows:
+            self.expect(x)
+        self._requests += [comm.isend(part, 1 - comm.rank, _TAG) for part in self._split(values)]
+
+    def _split(self, x: Tensor) -> Sequence[Tensor]:
+        return [x] if has_long_link(self._comm) else torch.split(x, _MESSAGE_LENGTH)
 
     def try_serve(self) -> bool:
         return True
@@ -55,6 +79,6 @@ class _PairBucket:
         pass
 
     def wait_for_means(self) -> None:
-        self._requests.wait()
-        (values, *received), self._rows = self._rows, []
+        RequestGroup(self._requests).wait()
+        (values, *received), self._rows, self._requests = self._rows, [], []
         divide(values.add_(received[0]) if received else values, 2)

@@ -12,9 +12,20 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Feature, Json, Op, Request, RequestGroup, SizedTag, TimeSpent, Window
+from anabranch.comm.base import (
+    CompletedRequest,
+    Feature,
+    Json,
+    LinkUsage,
+    Op,
+    Request,
+    RequestGroup,
+    SizedTag,
+    TimeSpent,
+    Window,
+)
 from anabranch.comm.layout import are_slices_as_cheap
-from anabranch.comm.long_link import SMALL_BYTES
+from anabranch.comm.long_link import SMALL_BYTES, LinkMeter
 from anabranch.comm.mapped import open_shared
 from anabranch.comm.mpi.buffers import MAX_BYTES, as_mpi_buffer, as_mpi_message
 from anabranch.comm.mpi.failures import Alarm, FailureTracker, is_ulfm_enabled
@@ -137,13 +148,13 @@ class MpiCommunicator:
         self._connections: int | None = None
         self._reducer, self._nodes = MpiReducer(mpi_comm, ordered), NodeReducers(self)
 
-    def detect_long_link(self, connections: int | None) -> "MpiCommunicator":
+    def detect_long_link(self, connections: int | None, meter: LinkMeter | None = None) -> "MpiCommunicator":
         """Switch to the transport for long links if a round trip is slow, and return this communicator. Collective.
 
         `connections` is the user's setting, or None to measure. A job that survives failures keeps MPI's collectives.
         """
         if not self.provides & {Feature.SHARED, Feature.FAILURES}:
-            self._link = MpiLink.open(self._comm, self._failures, self._blocked_time, connections)
+            self._link = MpiLink.open(self._comm, self._failures, self._blocked_time, connections, meter or LinkMeter())
             self._nodes, self._connections = NodeReducers(self, self._link), connections
         return self
 
@@ -151,6 +162,11 @@ class MpiCommunicator:
     def has_long_link(self) -> bool:
         """Whether round trips between the ranks are slow."""
         return self._link is not None
+
+    @property
+    def link_usage(self) -> LinkUsage | None:
+        """The traffic of this rank on long links so far, or None if there is no such link."""
+        return self._link.meter.read() if self._link else None
 
     def _find_link(self, x: Tensor) -> MpiLink | None:
         return self._link if x.is_cpu and x.numel() else None
@@ -189,6 +205,15 @@ class MpiCommunicator:
             if (route := reducer or self._find_link(piece)) is None:
                 self._failures.guard_collective()
             (route or self._reducer).allreduce(piece.view(-1), op)
+
+    @_translate_errors
+    def start_allreduce(self, x: Tensor, op: Op = "sum") -> Request:
+        """Start reducing `x` in place over all ranks. This blocks unless `x` is small and the link is long."""
+        if x.nbytes <= SMALL_BYTES and (link := self._find_link(x)):
+            checks.check_reduction(x, op)
+            return link.start_small_allreduce(x.view(-1), op)
+        self.allreduce(x, op)
+        return CompletedRequest()
 
     @_translate_errors
     def reduce_scatter(self, x: Tensor, counts: Sequence[int], op: Op = "sum") -> None:
@@ -238,8 +263,8 @@ class MpiCommunicator:
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
-        if x.nbytes <= SMALL_BYTES and (link := self._find_link(x)):
-            out.view(self.size, -1).copy_(link.gather_small(x.view(-1)))
+        if link := self._find_link(x):
+            link.allgather(x.view(-1), out.view(self.size, -1))
             return
         if out.nbytes > MAX_BYTES:
             out.view(self.size, -1)[self.rank].copy_(x.view(-1))
@@ -422,7 +447,7 @@ class MpiCommunicator:
     def _derive(self, mpi_comm: MPI.Intracomm, provides: frozenset[Feature] | None = None) -> "MpiCommunicator":
         derived = MpiCommunicator(mpi_comm, self._ordered, self._blocked_time, provides, self._failures.alarm)
         derived._start_time = self._start_time
-        return derived.detect_long_link(self._connections) if self._link else derived
+        return derived.detect_long_link(self._connections, self._link.meter) if self._link else derived
 
     def _find_features(self) -> frozenset[Feature]:
         features = {Feature.ANY_SOURCE}

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Request, RequestGroup
-from anabranch.comm.long_link import LongLink, choose_connections, time_exchange
+from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections, time_exchange
 from anabranch.comm.mpi.buffers import as_mpi_buffer
 from anabranch.comm.mpi.failures import FailureTracker
 from anabranch.comm.mpi.library import MPI
@@ -19,19 +19,26 @@ _SMALL_TAG = 4
 class MpiLink(LongLink):
     """A long link over `comm`, which carries no other messages. MPI itself decides how many connections it opens."""
 
-    def __init__(self, comm: MPI.Intracomm, failures: FailureTracker, blocked_time: BlockedTime) -> None:
-        super().__init__(comm.Get_rank(), comm.Get_size(), 0, 0.0)
+    def __init__(
+        self, comm: MPI.Intracomm, failures: FailureTracker, blocked_time: BlockedTime, meter: LinkMeter
+    ) -> None:
+        super().__init__(comm.Get_rank(), comm.Get_size(), 0, 0.0, meter)
         self._comm, self._failures, self._blocked_time = comm, failures, blocked_time
 
     @classmethod
     def open(
-        cls, comm: MPI.Intracomm, failures: FailureTracker, blocked_time: BlockedTime, connections: int | None
+        cls,
+        comm: MPI.Intracomm,
+        failures: FailureTracker,
+        blocked_time: BlockedTime,
+        connections: int | None,
+        meter: LinkMeter,
     ) -> "MpiLink | None":
         """Return a link between the ranks of `comm`, or None if theirs is not long. Collective.
 
         `connections` is the user's setting, or None to measure the round trip.
         """
-        link = cls(comm.Dup(), failures, blocked_time)
+        link = cls(comm.Dup(), failures, blocked_time, meter)
         figures = torch.tensor([-1 if connections is None else connections, 2 * time_exchange(link)], device="cpu")
         comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(figures), MPI.MAX)
         setting, link.round_trip = figures.tolist()
@@ -40,17 +47,17 @@ class MpiLink(LongLink):
             link._comm.Free()
         return link if link.connections else None
 
-    def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
+    def _start_sending(self, x: Tensor, to: int, tag: int) -> Request:
         return self._track(x, [self._comm.Isend(part, to, tag) for part in _split(x)])
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         return self._track(out, [self._comm.Irecv(part, source, tag) for part in _split(out)])
 
-    def gather_small(self, x: Tensor) -> Tensor:
+    def _start_gathering(self, x: Tensor) -> tuple[Tensor, Request]:
         rows = x.repeat(self.size, 1)
         receives = [self.irecv(rows[rank], rank, _SMALL_TAG) for rank in self._peers]
-        RequestGroup(receives + [self.isend(x, rank, _SMALL_TAG) for rank in self._peers]).wait()
-        return rows
+        sends = [self._start_sending(rows[self.rank], rank, _SMALL_TAG) for rank in self._peers]
+        return rows, RequestGroup(receives + sends)
 
     def _track(self, x: Tensor, handles: list[MPI.Request]) -> Request:
         return MpiRequest(_PendingParts(x, handles), threading.Lock(), self._failures, self._blocked_time)

@@ -267,7 +267,8 @@ class SimulatedCommunicator:
 
     def prefers_slices(self) -> bool:
         """Return whether `reduce_scatter` and `allgather_slices` send no more than `allreduce`."""
-        return are_slices_as_cheap(self._group.shape)
+        group, is_long = self._group, getattr(self._group.links, "is_long", None)
+        return are_slices_as_cheap(group.shape) and not (is_long and is_long(group.members[0], group.members[-1]))
 
     def _reduce(self, name: str, x: Tensor, op: Op) -> Tensor:
         checks.check_reduction(x, op)

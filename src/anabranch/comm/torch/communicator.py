@@ -16,10 +16,10 @@ from torch._C._distributed_c10d import PrefixStore, Store, Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import CompletedRequest, Feature, Json, Op, Request, SizedTag, TimeSpent, Window
+from anabranch.comm.base import CompletedRequest, Feature, Json, LinkUsage, Op, Request, SizedTag, TimeSpent, Window
 from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.layout import are_slices_as_cheap
-from anabranch.comm.long_link import SMALL_BYTES, choose_connections, read_connections, time_exchange
+from anabranch.comm.long_link import SMALL_BYTES, LinkMeter, choose_connections, read_connections, time_exchange
 from anabranch.comm.mapped import get_machine_id, open_shared
 from anabranch.comm.nodes import NodeReducers, get_node_id
 from anabranch.comm.reduce import reduce_in_order
@@ -109,6 +109,7 @@ class _ProcessState:
         connections: Number of connections between nodes that the user has set, or None to measure the round trip.
         start_time: Monotonic time at creation.
         blocked_seconds: Seconds spent blocked in communication.
+        meter: Record of the traffic on long links.
         communicators: Communicators that hold a Gloo group.
     """
 
@@ -119,6 +120,7 @@ class _ProcessState:
     connections: int | None = 0
     start_time: float = field(default_factory=time.monotonic)
     blocked_seconds: float = 0.0
+    meter: LinkMeter = field(default_factory=LinkMeter)
     communicators: WeakSet["TorchCommunicator"] = field(default_factory=WeakSet)
 
 
@@ -192,7 +194,9 @@ class TorchCommunicator:
 
         assert process.rendezvous is not None
         group = make_group(process.rendezvous, f"{self._name} link", self.rank, self.size, connections)
-        return GlooLink(group, connections, float(longest))
+        link = GlooLink(group, connections, float(longest), process.meter)
+        self._group.barrier().wait()  # An error of the first rank to go on could not yet be reported to the others.
+        return link
 
     @property
     def nodes(self) -> list[int]:
@@ -208,6 +212,11 @@ class TorchCommunicator:
     def has_long_link(self) -> bool:
         """Whether round trips between the ranks are slow."""
         return self._link is not None
+
+    @property
+    def link_usage(self) -> LinkUsage | None:
+        """The traffic of this rank on long links so far, or None if there is no such link."""
+        return self._link.meter.read() if self._link else None
 
     @classmethod
     def world(cls, user_group: dist.ProcessGroup | None = None, timeout: float | None = None) -> "TorchCommunicator":
@@ -342,8 +351,16 @@ class TorchCommunicator:
         """Whether `start_allreduce` leaves sums to Gloo's threads. With two ranks, their order cannot matter."""
         return self.size == 2 and not self._link
 
+    @_translate_errors
     def start_allreduce(self, x: Tensor, op: Op = "sum") -> Request:
-        """Start reducing `x` over all ranks in place. This blocks unless Gloo's own sum gives the same bits."""
+        """Start reducing `x` over all ranks in place.
+
+        This blocks unless Gloo's own sum gives the same bits, or `x` is small and the link is long.
+        """
+        if self._link and 0 < x.nbytes <= SMALL_BYTES:
+            checks.check_reduction(x, op)
+            checks.check_memory(x)
+            return _LinkRequest(self, self._link.start_small_allreduce(x.view(-1), op))
         if self.background_sums and op == "sum" and x.dtype in (torch.float32, torch.float64) and x.numel():
             checks.check_reduction(x, op)
             checks.check_memory(x)
@@ -372,8 +389,8 @@ class TorchCommunicator:
     def _allgather(self, x: Tensor, out: Tensor) -> None:
         if self.size == 1:
             out.view(-1).copy_(x.view(-1))
-        elif self._link and 0 < x.nbytes <= SMALL_BYTES:
-            out.view(self.size, -1).copy_(self._link.gather_small(x.view(-1)))
+        elif self._link and x.numel():
+            self._link.allgather(x.view(-1), out.view(self.size, -1))
         else:
             self._group._allgather_base(as_bytes(out), as_bytes(x)).wait()
 

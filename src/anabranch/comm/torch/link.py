@@ -4,45 +4,40 @@ from collections import Counter, deque
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Work
 
 from anabranch.comm.base import Request, RequestGroup
-from anabranch.comm.long_link import SMALL_BYTES, LongLink
+from anabranch.comm.long_link import MAX_UNREAD, SMALL_BYTES, LinkMeter, LongLink
 from anabranch.comm.torch.group import GlooChannel, ProcessGroup, as_bytes
 
 _STRIPE_BYTES = 256 << 10  # A longer message is divided among the connections.
-_MAILBOXES = 2  # for each peer, so that one is ready even if two small collectives follow each other
 
 
 class GlooLink(LongLink):
     """A long link over a Gloo `group` that has `connections` connections between any two ranks."""
 
-    def __init__(self, group: ProcessGroup, connections: int, round_trip: float) -> None:
-        super().__init__(group.rank(), group.size(), connections, round_trip)
+    def __init__(self, group: ProcessGroup, connections: int, round_trip: float, meter: LinkMeter) -> None:
+        super().__init__(group.rank(), group.size(), connections, round_trip, meter)
         self.group, self._channel, self._turns = group, GlooChannel(group), Counter[tuple[str, int, int]]()
-        self._mailboxes = deque(self._open_mailbox() for _ in range(_MAILBOXES))
+        self._mailboxes = deque(self._open_mailbox() for _ in range(MAX_UNREAD + 1))
 
-    def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
+    def _start_sending(self, x: Tensor, to: int, tag: int) -> Request:
         return RequestGroup([self._channel.isend(part, to, slot) for part, slot in self._stripe(x, "to", to, tag)])
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         stripes = self._stripe(out, "from", source, tag)
         return RequestGroup([self._channel.irecv(part, source, slot) for part, slot in stripes])
 
-    def gather_small(self, x: Tensor) -> Tensor:
+    def _start_gathering(self, x: Tensor) -> tuple[Tensor, Request]:
         self._mailboxes.append(self._open_mailbox())
         memory, receives = self._mailboxes.popleft()
-        sends = [self.group.send([as_bytes(x)], rank, 0) for rank in self._peers]
-        for work in (*receives, *sends):
-            work.wait()
         rows = memory.view(x.dtype)[:, : len(x)]
         rows[self.rank] = x
-        return rows
+        return rows, RequestGroup(receives + [self._channel.isend(rows[self.rank], rank) for rank in self._peers])
 
-    def _open_mailbox(self) -> tuple[Tensor, list[Work]]:
+    def _open_mailbox(self) -> tuple[Tensor, list[Request]]:
         """Ask each peer for its next small message now, so that it need not wait for that request."""
         memory = torch.zeros(self.size, SMALL_BYTES, dtype=torch.uint8, device="cpu")
-        return memory, [self.group.recv([memory[rank]], rank, 0) for rank in self._peers]
+        return memory, [self._channel.irecv(memory[rank], rank) for rank in self._peers]
 
     def _stripe(self, x: Tensor, direction: str, peer: int, tag: int) -> list[tuple[Tensor, int]]:
         """Return the parts of a message, each with a Gloo tag. Gloo chooses the connection by the tag's remainder."""

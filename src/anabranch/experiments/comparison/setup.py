@@ -1,6 +1,7 @@
 """The preparation of a comparison: its settings, the checks of every strategy, and the resolution of its runs."""
 
 import dataclasses
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ from anabranch.experiments.comparison.terms import (
     to_shared_arguments,
 )
 from anabranch.simulation.cluster import Cluster
+from anabranch.simulation.cluster.toml import with_saved_prices
 from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.one_process import OneProcess
 from anabranch.strategies.parser import Strategies
@@ -88,7 +90,7 @@ class Setup:
     @property
     def cluster(self) -> Cluster:
         """The simulated cluster of the runs."""
-        return _make_cluster(self.options, self.terms.format)
+        return _make_cluster(self.options, self.terms.format, self.terms.cluster)
 
     def make_config(self, cell: ComparisonRun) -> Config:
         """Return the options of the run `cell`, before any defaults are resolved."""
@@ -181,8 +183,9 @@ def _compute_length_factor(phase: Phase[Any] | None) -> float:
     return float(phase.workers / max(1, round(exchange_of(phase.plan.strategy).client_fraction * phase.workers)))
 
 
-def _make_cluster(options: CompareArguments, version: int) -> Cluster:
-    return options.make_cluster() if version < 4 and options.sites is None else spread_over_link(options)
+def _make_cluster(options: CompareArguments, version: int, saved: Mapping[str, Any] | None) -> Cluster:
+    cluster = options.make_cluster() if version < 4 and options.sites is None else spread_over_link(options)
+    return with_saved_prices(cluster, saved)
 
 
 def _unlabeled_error(dataset: Dataset) -> UsageError:
@@ -302,7 +305,7 @@ def _make_terms(
         seeds=options.seeds,
         equal=options.equal,
         finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
-        cluster={} if world == "mpi" else dump_dataclass(_make_cluster(options, version)),
+        cluster={} if world == "mpi" else dump_dataclass(_make_cluster(options, version, inherited.get("cluster"))),
         rules=config.run.rules,
         steps=config.training.steps,
         format=version,

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, Op
 from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
 from anabranch.models.flat import FlatParameters, is_dtensor, to_local
 from anabranch.objectives import Objective
@@ -51,6 +51,7 @@ class UserLoop(Objective):
         used: Whether each parameter has a gradient in this step.
         overflow: Whether a `GradScaler` has found a non-finite gradient in this step and will skip the update.
         updating: Whether the strategy is waiting for the user's optimizer to finish its step.
+        average: Function that replaces the flat gradient by its mean over the ranks before the strategy sees it.
         replaced: Whether the strategy has replaced the gradients of the current step.
         finishing: Whether the user's loop has ended.
     """
@@ -67,6 +68,7 @@ class UserLoop(Objective):
         self._flat, self._optimizer, self._sparse, self._agree = flat, optimizer, sparse, agree
         self.gradients, self.in_place = FlatGradients(flat), in_place
         self.used = [False] * len(flat.parameters)
+        self.average: Callable[[Tensor], None] | None = None
         self.overflow = self.updating = self.replaced = self.finishing = False
 
     @property
@@ -97,6 +99,8 @@ class UserLoop(Objective):
             if self.finishing:
                 raise GreenletExit
         gradient = self.gradients.gather() if self.in_place else self.gradients.copy()
+        if self.average:
+            self.average(gradient)
         return 0.0, gradient.zero_() if self.overflow else gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
@@ -250,10 +254,10 @@ class UserLoopTask(Task):
 class CheckedCommunicator:
     """A communicator wrapper that runs the callback `check` before selected communication methods.
 
-    `exchanges` lists the names of the methods that trigger the check.
+    `exchanges` lists the names of the methods other than `allreduce` that trigger the check.
 
     Attributes:
-        equal: A tensor that is known to be equal on all ranks, so that the next broadcast need not send it.
+        equal: A tensor that is known to be equal on all ranks, so that the next broadcast or mean need not send it.
     """
 
     def __init__(self, comm: Communicator, exchanges: Sequence[str], check: Callable[[], object]) -> None:
@@ -265,6 +269,13 @@ class CheckedCommunicator:
         is_equal, self.equal = x is self.equal, None
         if not is_equal:
             self._comm.broadcast(x, root)
+
+    def allreduce(self, x: Tensor, op: Op = "sum") -> None:
+        """Reduce `x` over all ranks in place."""
+        is_equal, self.equal = x is self.equal, None
+        if not (is_equal and op == "mean"):
+            self._check()
+            self._comm.allreduce(x, op)
 
     def __getattr__(self, name: str) -> Any:
         if name in self._exchanges:

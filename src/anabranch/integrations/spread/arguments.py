@@ -1,11 +1,13 @@
 """Validation of the arguments of `spread`."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
 
+from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
@@ -74,11 +76,14 @@ def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_p
             "optimizer. Create the strategy without a Rule, as in DiLoCo(every=100)."
         )
     capabilities = capabilities_of(strategy)
+    if catalogue.name_of(strategy) == "allreduce" and capabilities.exchange.codec == NONE:  # The runner overlaps it.
+        capabilities = capabilities_of(replace(cast(Any, strategy), overlap=False))
     if capabilities.controls_steps or not capabilities.self_contained:
         raise UsageError(
             "spread() does not support this strategy as configured. It supports "
-            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'overlap', 'push' and "
-            "'client_fraction'. Use anabranch.fit for anything else."
+            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'push' and "
+            "'client_fraction', or 'overlap' other than for allreduce without a codec. Use anabranch.fit "
+            "for anything else."
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
         raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")

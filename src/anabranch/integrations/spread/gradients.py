@@ -51,14 +51,14 @@ class FlatGradients:
         gradient = self._allocate()
         for parameter, slot in zip(self._parameters, self._slots, strict=True):
             if not slot.holds(parameter.grad):
-                _copy_gradient(parameter, slot.part)
+                copy_gradient(parameter, slot.part)
         return gradient
 
     def copy(self) -> Tensor:
         """Return the flat gradient [P] in new memory."""
         gradient = torch.empty_like(self._weights)
         for parameter, part in zip(self._parameters, split_into_views(gradient, self._parameters), strict=True):
-            _copy_gradient(parameter, part)
+            copy_gradient(parameter, part)
         return gradient
 
     def split(self, gradient: Tensor) -> list[Tensor]:
@@ -146,7 +146,8 @@ def get_local_gradient(parameter: Any) -> Tensor:
     return to_local(parameter.grad)
 
 
-def _copy_gradient(parameter: Tensor, part: Tensor) -> None:
+def copy_gradient(parameter: Tensor, part: Tensor) -> None:
+    """Store the local gradient of `parameter` in `part`, or zeros if it has none."""
     if parameter.grad is None:
         part.zero_()
     elif is_dtensor(parameter):

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, LinkUsage, get_link_usage
 from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
 from anabranch.comm.native import AllreduceMode
 from anabranch.comm.tensors import all_gather_object, broadcast_text
@@ -267,6 +267,14 @@ class Spread:
         from anabranch.integrations.spread.sharded_state import ShardedState
 
         return [ShardedState(site, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners]
+
+    @property
+    def link_usage(self) -> LinkUsage | None:
+        """The bytes that this rank has `sent` to distant sites and the `seconds` that took, until `finish`.
+
+        It is None unless the ranks are joined by a long link. `comm.time_spent()` has the seconds spent waiting.
+        """
+        return get_link_usage(self.comm)
 
     def __enter__(self) -> Self:
         return self

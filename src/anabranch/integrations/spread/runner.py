@@ -15,7 +15,7 @@ from greenlet import greenlet
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, Request, has_long_link, post_flags
 from anabranch.comm.compression import NONE
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import find_differences
@@ -37,11 +37,14 @@ from anabranch.models.flat import FlatParameters, split_into_views, to_local
 from anabranch.optim import FlatOptimizer
 from anabranch.strategies import Strategy, TaskState, catalogue
 from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.overlap import does_overlap_pay
 from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task_state import CORRECTION
+from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
+    from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.site import Site
 
 EDITS = "edits"
@@ -50,6 +53,7 @@ _UNEQUAL_LOADS = (
     "on every rank, or load them before calling spread, which broadcasts rank 0's weights."
 )
 _LOADING = -1  # in place of the position of a rank that loads a checkpoint
+_MAX_POSITION = 2**30  # so that the flags fit in 32 bits
 _ROUNDING = 1e-6  # a relative change that is not an edit, such as that from merging and unmerging an adapter
 _CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they are also compared at powers of two
 
@@ -150,13 +154,30 @@ class Runner:
         # A subclass may read a gradient after the step, and FSDP allocates the gradients itself.
         in_place = self._built_in and capabilities.averages_gradients and not self.flat.is_sharded
         self._loop = UserLoop(self.flat, self._optimizer, sparse, agree, in_place=in_place)
+        self._early = self._open_early_mean() if in_place and self._is_stateless else None
+        if getattr(self._strategy, "overlap", False):
+            raise UsageError("overlap=True does not work with a sharded module, whose gradients FSDP owns. Remove it.")
         self._agreement: _GroupStatus | None = None
+        self._unread: tuple[Tensor, Request] | None = None  # flags whose exchange this rank has not waited for
+        self._may_post = False
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = self._scaler_prepared = False
         self._is_synchronized = False
         self._is_exchange_step = self._is_local_step = False  # both describe the current step
         self._swapped: _SwappedWeights | None = None
         self._start(TaskState(), has_equal_weights=True)
+
+    def _open_early_mean(self) -> "EarlyMean | None":
+        """Take over the mean of `allreduce`, if it should start during the backward pass. Collective."""
+        options, comm = cast(Any, self._strategy), self._comm
+        if catalogue.name_of(options) != "allreduce":
+            return None
+        is_default, self._strategy = isinstance(options.overlap, DefaultFalse), replace(options, overlap=False)
+        if comm.size == 1 or not (does_overlap_pay(self.flat.weights, comm) if is_default else options.overlap):
+            return None
+        from anabranch.integrations.spread.early_mean import EarlyMean
+
+        return EarlyMean(self.flat, comm, self._setup.guard)
 
     @property
     def steps(self) -> int:
@@ -182,6 +203,8 @@ class Runner:
             stack.enter_context(watching_scaler(self._optimizer, self._on_scaler_step))
             if self._loop.in_place:
                 stack.enter_context(self._loop.gradients.capturing())
+            if self._early:
+                stack.enter_context(self._early.hooked())
             yield
 
     def finish(self) -> bool:
@@ -324,9 +347,16 @@ class Runner:
     def _start(self, state: TaskState, *, has_equal_weights: bool = False) -> None:
         self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
         # The built-in strategies send messages on all ranks in the same step. Others need not.
-        exchanges = ("allreduce", "allgather", *(("isend", "irecv", "start_exchange") if self._built_in else ()))
+        exchanges = ("allgather", *(("isend", "irecv", "start_exchange") if self._built_in else ()))
         comm = CheckedCommunicator(self._comm, (*exchanges, *["start_allreduce"] * self._uses_nccl), self._sync_status)
         comm.equal = self.flat.weights if has_equal_weights and self._built_in else None
+        if early := self._early:
+
+            def average(gradient: Tensor) -> None:
+                early.average(gradient)
+                comm.equal = gradient
+
+            self._loop.average = average
 
         def run() -> None:
             for _ in self._strategy.run(task, cast(Communicator, comm)):
@@ -341,6 +371,8 @@ class Runner:
         if prepared:
             return
         with self._setup.guard():
+            if self._early:
+                self._early.scaler = step.scaler
             self._begin_step(overflow=step.unscale())
             if self._loop.overflow:
                 step.report_overflow()
@@ -468,8 +500,9 @@ class Runner:
         weights, edits = self.flat.weights, self.edits
         is_edited = not (self._lockstep or self._is_local_step) and (edits.loaded or edits.announced)
         local = weights.clone() if is_edited else None
+        self._may_post = self._built_in and len(self._setup.optimizers) == 1 and has_long_link(self._comm)
         self._greenlet.switch()
-        agreement = self._agreement
+        agreement, self._may_post = self._agreement, False
         if agreement is None:
             if local is not None and edits.loaded and self._built_in:
                 weights.copy_(local)
@@ -516,32 +549,50 @@ class Runner:
         return self._on_any_shard(bool(find_differences(self._comm, {"": tensor})))
 
     def _sync_before_gradient(self) -> None:
-        if self._sync_status().buffers_changed:
+        if self._sync_status(for_gradient=True).buffers_changed:
             self._setup.buffers.broadcast(self._comm, self.flat.parameters[0].device)
         self._lockstep = self._built_in
 
-    def _sync_status(self, *, loading: bool = False) -> _GroupStatus:
+    def _sync_status(self, *, loading: bool = False, for_gradient: bool = False) -> _GroupStatus:
         """Tell all ranks about user changes to the model, and check that they are at the same step. Collective.
 
         The flags tell, for example, whether the user has loaded weights or frozen parameters.
         The flags are exchanged at most once per step.
+
+        New weights and frozen parameters take effect only if all ranks report them. So on a long link, a rank that has
+        nothing to report does not wait for the flags. The rank that has, or that is out of step, raises any error.
         """
         if self._agreement:
             return self._agreement
+        if self._unread:
+            (earlier, transfer), self._unread = self._unread, None
+            transfer.wait()
+            self._shared_frozen &= self._read_frozen(earlier)
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
-        position = _LOADING if loading else 2 * self.steps + loop.finishing
+        position = _LOADING if loading else 2 * (self.steps % _MAX_POSITION) + loop.finishing
         step = self.steps + 1
         has_new_buffers = self._setup.buffers.has_changes(step, compares_values=_is_check_step(step))
-        flags = [edits.loaded, edits.announced, False, loop.overflow, has_new_buffers]
+        early = self._early.close(is_step=for_gradient) if self._early else (False, False)
+        flags = [edits.loaded, edits.announced, False, loop.overflow, has_new_buffers, *early]
         padding = [False] * (self._mask_length - count)
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
-        message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
+        numbers = [position, -position, self._number, -self._number, *flags, *masks]
+        message = torch.tensor(numbers, dtype=torch.int32, device="cpu")
         if self._site:  # a site acts as one rank, so that all of its shards get the same answer
             self._site.allreduce(message, "max")
             edits.loaded, edits.announced = map(bool, message[4:6].tolist())
         message[5], message[6] = edits.loaded and edits.announced, not (edits.loaded or edits.announced)
-        self._comm.allreduce(message, "max")
-        last, first, highest, lowest, any_loaded, announced, any_unloaded, overflow, buffers, *maxima = message.tolist()
+        is_quiet = (
+            self._may_post and not loop.finishing and message[6] and self._read_frozen(message) == self._shared_frozen
+        )
+        transfer = post_flags(self._comm, message, "max")
+        if is_quiet:
+            self._unread = message, transfer
+            self._agreement = _GroupStatus(False, False, False, False, set(self._shared_frozen))
+            return self._agreement
+        transfer.wait()
+        last, first, highest, lowest, any_loaded, announced, any_unloaded, overflow, buffers, *rest = message.tolist()
+        any_sent, any_stale, *maxima = rest
         if -first == _LOADING != last:
             raise UsageError(
                 "Only some ranks have called load_state_dict on the result of spread. Every rank must load its own "
@@ -555,9 +606,17 @@ class Runner:
             )
         if not loop.updating:
             loop.used, loop.overflow = [bool(used) for used in maxima[:count]], bool(overflow)
-        frozen = {index for index in range(count) if not maxima[count + index]}
+        if self._early:
+            self._early.resolve(any_sent=bool(any_sent), is_valid=not (any_stale or overflow))
+        frozen = self._read_frozen(message)
         self._agreement = _GroupStatus(bool(any_loaded), not any_unloaded, bool(announced), bool(buffers), frozen)
         return self._agreement
+
+    def _read_frozen(self, message: Tensor) -> set[int]:
+        """Return the indices of the parameters that the flags in `message` mark as frozen."""
+        count = len(self.flat.parameters)
+        trained = message[len(message) - 2 * self._mask_length + count :][:count].tolist()
+        return {index for index, is_trained in enumerate(trained) if not is_trained}
 
     def _inspect(self, edits: WeightEditDetector, *, any_size: bool = False) -> None:
         # Strategies that share gradients are covered by checksums.

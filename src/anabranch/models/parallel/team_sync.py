@@ -12,7 +12,7 @@ from typing import Self, cast
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window, start_exchange
+from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window, start_allreduce, start_exchange
 from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported, flag
 
@@ -42,6 +42,10 @@ class LockstepCommunicator(CommunicatorWrapper):
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         self._comm.allreduce(x, op)
+
+    def start_allreduce(self, x: Tensor, op: Op = "sum") -> Request:
+        """Start reducing `x` over the workers in place. Only wait for the request, since `done` may differ by shard."""
+        return start_allreduce(self._comm, x, op)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
         self._comm.allgather(x, out)

@@ -15,12 +15,13 @@ recursive doubling or halving takes two more rounds if p is not a power of two.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from anabranch.comm.costs import CollectiveCost
 from anabranch.comm.layout import Shape, choose_algorithm, get_shape
 from anabranch.errors import unknown_name
-from anabranch.simulation.cluster import libraries, node_reductions
+from anabranch.simulation.cluster import libraries, long_links, node_reductions
 from anabranch.simulation.cluster.description import Allreduce, Cluster, Measured, Network
 from anabranch.simulation.cluster.measurements import interpolate as interpolate
 from anabranch.simulation.cluster.rounds import (
@@ -438,6 +439,11 @@ def _price(
     A reduce-scatter and an allgather of slices each cost half an allreduce, if that is measured or they have no model.
     """
     library = _LIBRARIES.get(network.allreduce, {})
+    if shape.nodes > 1 and long_links.is_long(network, get_internode_link(network)):
+        if shape.max_per_node == 1:
+            library = long_links.OPERATIONS
+        else:  # The nodes form a chain, over the same connections.
+            network = replace(network, between=long_links.slow_down(get_internode_link(network)))
     is_modeled = network.allreduce == "ordered" or operation in library
     if operation in _HALVES and (not is_modeled or _find_measurements(network, measured, "allreduce", shape)):
         allreduce_cost = _price(network, measured, "allreduce", size, shape, half_precision=False)

@@ -129,6 +129,8 @@ class Network:
         nics: Number of NICs per node.
         transport: Protocol between the nodes of a site. Sites always use TCP between them.
         between_sites: Link between two sites. All nodes of a site share its bandwidth, in each direction.
+        long_links: Whether a link with a round trip of 5 ms or more is priced as Anabranch's transport for long links
+            uses it. This applies to the "ordered" allreduce on CPUs.
     """
 
     inside: Link
@@ -143,6 +145,7 @@ class Network:
     nics: int = 1
     transport: Transport = "tcp"
     between_sites: Link | None = None
+    long_links: bool = True
 
     def __post_init__(self) -> None:
         checks.check_name("interconnect", self.interconnect, get_args(Interconnect))

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from anabranch.comm.costs import CollectiveCost, Transfer
 from anabranch.comm.layout import Shape
+from anabranch.simulation.cluster import long_links
 from anabranch.simulation.cluster.collectives import ShapeCache, get_collective_cost
 from anabranch.simulation.cluster.description import Cluster, Link, Network
 from anabranch.simulation.cluster.libraries import INSIDE_EFFICIENCY, NIC_EFFICIENCY
@@ -108,6 +109,10 @@ class NetworkState:
         """
         leg = self._transmit(size, source, to, now, ready)
         return _transfer(now, leg.queued, leg.end)
+
+    def is_long(self, source: int, to: int) -> bool:
+        """Return whether two ranks use the transport for long links."""
+        return self._node(source) != self._node(to) and long_links.is_long(self._network, self._link(source, to))
 
     def one_sided(self, operation: str, size: int, caller: int, owner: int, now: float, ready: float) -> Transfer:
         """Simulate a one-sided (RMA) operation in which rank `caller` accesses the memory of rank `owner`.
@@ -340,6 +345,10 @@ class NetworkLinks:
         """Return whether two ranks run on the same node."""
         return self._node(one) == self._node(other)
 
+    def is_long(self, one: int, other: int) -> bool:
+        """Return whether two ranks use the transport for long links."""
+        return self._costs.cluster.nodes.accelerator is None and self._state.is_long(one, other)
+
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         """Simulate sending `size` bytes from rank `source` to rank `to`, as a message or a one-sided operation.
 
@@ -347,6 +356,8 @@ class NetworkLinks:
         """
         if self._costs.cluster.nodes.accelerator:
             size = round(size / self._get_gpu_efficiency(source, to))
+        elif self._state.is_long(source, to):
+            size = round(size / long_links.EFFICIENCY)
         ready = now + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)

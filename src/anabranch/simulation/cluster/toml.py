@@ -1,6 +1,7 @@
 """Reading and writing cluster descriptions as TOML. A file can inherit from another cluster with `based_on`."""
 
 import tomllib
+from collections.abc import Mapping
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
@@ -80,16 +81,32 @@ def to_toml(cluster: Cluster) -> str:
     return tomli_w.dumps(content, multiline_strings="\r" not in cluster.name + cluster.about)
 
 
+def with_saved_prices(cluster: Cluster, saved: Path | Mapping[str, Any] | None) -> Cluster:
+    """Return `cluster` with the prices of long links with which a simulation began, if that is being resumed.
+
+    `saved` is the cluster that it stored, as a file or parsed. Releases before 0.3 stored no `long_links`.
+    """
+    if isinstance(saved, Path):
+        saved = _read_saved(saved) if saved.exists() else None
+    network = saved.get("network") if saved else None
+    if not isinstance(network, Mapping) or network.get("long_links"):
+        return cluster
+    return replace(cluster, network=replace(cluster.network, long_links=False))
+
+
+def _read_saved(path: Path) -> dict[str, Any]:
+    try:
+        return read_tables(path, "cluster")
+    except UsageError as error:
+        raise _make_unreadable_error(path) from error
+
+
 def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
     """Return whether `cluster` has the same settings as the cluster file that an earlier run saved at `path`.
 
     If `augmented` is false, the run uses no augmentation, and the augmentation speed is not compared.
     """
-    try:
-        content = read_tables(path, "cluster")
-    except UsageError as error:
-        raise _make_unreadable_error(path) from error
-    return matches_saved_tables(cluster, content, path, augmented=augmented)
+    return matches_saved_tables(cluster, _read_saved(path), path, augmented=augmented)
 
 
 def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
@@ -107,6 +124,7 @@ def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, 
     # The round trip turns lists, which user code may have passed, into the tuples that files produce.
     current = cluster_from_tables(dump_dataclass(cluster), cluster.name)
     augmentation = current.augmentation if augmented else stored.augmentation
+    stored, current = with_saved_prices(stored, content), with_saved_prices(current, content)
     return replace(stored, about="") == replace(current, about="", augmentation=augmentation)
 
 

@@ -1,0 +1,133 @@
+"""The mean of the gradients of a user's loop, started during the backward pass.
+
+Until the optimizer steps, the gradients belong to the loop, which may accumulate, clip or replace them. So this module
+guesses that a step will be like the previous one, and sends a copy of each gradient after as many backward passes as
+it had then. At the step, checksums show whether the copies were right. If they were not on any rank, the gradients are
+sent again. The result is therefore always that of a mean at the step.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression.pair_mean import make_overlapped_mean
+from anabranch.comm.tensors import compute_checksum, hash_on_device
+from anabranch.integrations.spread.gradients import copy_gradient
+from anabranch.models.flat import FlatParameters, split_into_views
+
+_PAUSE = 16  # steps without a guess after a wrong one. It doubles if the next wrong one follows within as many guesses.
+
+
+class EarlyMean:
+    """The mean over `comm` of the gradients of `flat`. Creating it is collective. `guard` wraps each hook.
+
+    Whenever the ranks exchange their flags, they call `close` before and `resolve` after. `average` may follow.
+
+    Attributes:
+        scaler: The loop's `GradScaler`, which will unscale the gradients before the step.
+    """
+
+    def __init__(
+        self, flat: FlatParameters, comm: Communicator, guard: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        # Ranks may start their buckets before or after they exchange flags, so the two need separate communicators.
+        own_comm = comm.split(0)
+        assert own_comm is not None
+        self._parameters, self._guard, self._copy = flat.parameters, guard, torch.empty_like(flat.weights)
+        self._mean = make_overlapped_mean(own_comm, self._copy)
+        self._parts = split_into_views(self._copy, flat.parameters)
+        self._spans = [slice(*ends) for ends in pairwise(accumulate((x.numel() for x in self._parts), initial=0))]
+        self._passes, self._expected = [0] * len(self._parts), [0] * len(self._parts)  # backward passes in a step
+        self._checksums: dict[int, Tensor] = {}  # of the copies that have been sent early in this step
+        self._unsent = set(range(len(self._parts)))
+        self._is_in_flight, self._pause, self._skipped, self._right_guesses = False, 0, 0, 0
+        self.scaler: Any = None
+
+    @contextmanager
+    def hooked(self) -> Iterator[None]:
+        """Watch the backward passes for the duration of the context."""
+        with ExitStack() as stack:
+            for index, parameter in enumerate(self._parameters):
+                if parameter.requires_grad:
+                    hook = partial(self._on_gradient, index)
+                    stack.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+            yield
+
+    def close(self, *, is_step: bool) -> tuple[bool, bool]:
+        """Return whether this rank has sent gradients early, and whether those are of no use.
+
+        `is_step` tells whether a step with the current gradients follows.
+        """
+        is_stale = not is_step
+        if self._checksums:
+            self._send_rest()  # They travel while this rank checks the others.
+            is_stale = is_stale or self._has_changed()
+        if is_step:
+            self._expected, self._passes, self._skipped = self._passes, [0] * len(self._parts), self._skipped + 1
+        return bool(self._checksums), is_stale
+
+    def resolve(self, *, any_sent: bool, is_valid: bool) -> None:
+        """Complete what any rank has started. The arguments are the same on all ranks."""
+        if not any_sent:
+            return
+        self._send_rest()
+        self._checksums, self._unsent, self._is_in_flight = {}, set(range(len(self._parts))), is_valid
+        if is_valid:
+            self._right_guesses += 1
+            return
+        self._mean.finish()
+        self._pause = 2 * self._pause if self._pause and self._right_guesses < _PAUSE else _PAUSE
+        self._skipped = self._right_guesses = 0
+
+    def average(self, gradient: Tensor) -> None:
+        """Replace the flat `gradient` [P] by its mean over the ranks. Collective."""
+        if not self._is_in_flight:
+            self._mean(gradient)
+            return
+        self._is_in_flight = False
+        for span in self._mean.iter_finished():
+            gradient[span] = self._copy[span]
+
+    def _on_gradient(self, index: int, _: Tensor) -> None:
+        self._passes[index] += 1
+        if self._passes[index] != self._expected[index] or self._skipped < self._pause:
+            return
+        with self._guard():
+            # Buckets leave in order, so one with a parameter that gets no gradient would hold up all others.
+            unused = [] if self._checksums else [i for i, passes in enumerate(self._expected) if not passes]
+            for each in (*unused, index):
+                self._send(each, is_early=True)
+
+    def _send_rest(self) -> None:
+        for index in sorted(self._unsent, reverse=True):
+            self._send(index, is_early=False)
+
+    def _send(self, index: int, *, is_early: bool) -> None:
+        span, part = self._spans[index], self._parts[index]
+        copy_gradient(self._parameters[index], part)
+        if is_early and self.scaler is not None:
+            part.mul_(self.scaler._scale.double().reciprocal().float())
+        if is_early:
+            self._checksums[index] = _compute_checksum(part)
+        self._unsent.remove(index)
+        self._mean.mark_ready(self._copy, span.start, span.stop)
+
+    def _has_changed(self) -> bool:
+        """Return whether any gradient that was sent early has changed. This waits for the device once."""
+        current = [_compute_checksum(self._read_gradient(index)) for index in self._checksums]
+        return not torch.equal(torch.stack(current), torch.stack([*self._checksums.values()]))
+
+    def _read_gradient(self, index: int) -> Tensor:
+        part, gradient = self._parts[index], self._parameters[index].grad
+        return torch.zeros_like(part) if gradient is None else gradient.to_dense().to(part.dtype)
+
+
+def _compute_checksum(x: Tensor) -> Tensor:
+    """Return a checksum of `x` on its device. Version counters would miss changes that are made through `.data`."""
+    return torch.tensor(compute_checksum(x), device="cpu") if x.is_cpu else hash_on_device(x)
