@@ -10,6 +10,7 @@ from anabranch.comm.base import (
     Request,
     RequestGroup,
     SizedTag,
+    get_virtual_time,
     has_long_link,
     is_native,
     start_allreduce,
@@ -24,6 +25,8 @@ _MAX_LENGTH, _MAX_DISTANT_LENGTH = 16 * BUCKET, 128 * BUCKET
 # MPI sends a long message only after a handshake, whose reply would queue behind the data that goes the other way. The
 # two directions would then take turns.
 _MESSAGE_LENGTH = 2**15
+_MAX_BACKGROUND_BUCKETS = 96
+_LAST_LENGTH = 2**12  # No computation is left to hide the last bucket, so it is short.
 
 
 def can_average_in_pair(comm: Communicator, like: Tensor) -> bool:
@@ -46,7 +49,14 @@ class PairMean(BucketedMean):
 
     def __init__(self, comm: Communicator, like: Tensor) -> None:
         super().__init__(comm, like)
-        self._buckets = [_PairBucket(comm, bucket.start, bucket.stop) for bucket in self._buckets]  # type: ignore[misc]
+        bounds = [(bucket.start, bucket.stop) for bucket in self._buckets]
+        if sums_in_background(comm):  # A short first bucket starts the link early, and others cost this thread little.
+            length = max(BUCKET, len(like) // _MAX_BACKGROUND_BUCKETS)
+            bounds = [(max(end - length, 0), end) for end in range(len(like), 0, -length)]
+        if get_virtual_time(comm) is None and bounds and (stop := bounds[-1][1]) > 2 * _LAST_LENGTH:
+            bounds[-1:] = [(_LAST_LENGTH, stop), (0, _LAST_LENGTH)]
+        self._buckets = [_PairBucket(comm, *ends) for ends in bounds]  # type: ignore[misc]
+        self._missing = [stop - start for start, stop in bounds]
 
 
 class _PairBucket:

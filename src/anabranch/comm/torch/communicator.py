@@ -27,6 +27,7 @@ from anabranch.comm.slices import get_slice
 from anabranch.comm.torch.group import (
     GlooChannel,
     GlooReducer,
+    GlooTransfer,
     Rendezvous,
     as_bytes,
     disconnect,
@@ -343,8 +344,7 @@ class TorchCommunicator:
     @_translate_errors
     def start_native_sum(self, x: Tensor) -> Request:
         """Start the sum of `native_sum` without blocking."""
-        assert self._process.router is not None
-        return GlooSendRequest(self._process.router, [self._start_native_sum(x)], self._membership)
+        return _TranslatedRequest(self, GlooTransfer(self._start_native_sum(x)))
 
     @property
     def background_sums(self) -> bool:
@@ -360,7 +360,7 @@ class TorchCommunicator:
         if self._link and 0 < x.nbytes <= SMALL_BYTES:
             checks.check_reduction(x, op)
             checks.check_memory(x)
-            return _LinkRequest(self, self._link.start_small_allreduce(x.view(-1), op))
+            return _TranslatedRequest(self, self._link.start_small_allreduce(x.view(-1), op))
         if self.background_sums and op == "sum" and x.dtype in (torch.float32, torch.float64) and x.numel():
             checks.check_reduction(x, op)
             checks.check_memory(x)
@@ -465,7 +465,7 @@ class TorchCommunicator:
         if self._link and isinstance(tag, SizedTag):
             checks.check_send(x, self.rank, self.size, to, tag)
             checks.check_memory(x)
-            return _LinkRequest(self, self._link.isend(x, to, tag))
+            return _TranslatedRequest(self, self._link.isend(x, to, tag))
         works = self._send(x, to, tag)
         assert self._process.router is not None
         return GlooSendRequest(self._process.router, works, self._membership)
@@ -476,7 +476,7 @@ class TorchCommunicator:
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         checks.check_memory(out)
         if self._link and isinstance(tag, SizedTag):
-            return _LinkRequest(self, self._link.irecv(out, source, tag))
+            return _TranslatedRequest(self, self._link.irecv(out, source, tag))
         assert self._process.router is not None
         return self._process.router.post_receive(out, (self._membership.members[source],), self._membership, tag)
 
@@ -565,8 +565,8 @@ class TorchCommunicator:
         return self._process.router.start_sending(x, self._membership.members[to], self._membership, tag)
 
 
-class _LinkRequest:
-    """A transfer over the long link of `comm`, whose errors and waits count as those of its other operations."""
+class _TranslatedRequest:
+    """A transfer of `comm` without the router, whose errors and waits count as those of its other operations."""
 
     def __init__(self, comm: TorchCommunicator, request: Request) -> None:
         self._comm, self._request = comm, request

@@ -262,27 +262,29 @@ class GlooChannel:
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start sending `x` to rank `to`."""
-        return _Transfer(self._group.send([as_bytes(x)], to, tag))
+        return GlooTransfer(self._group.send([as_bytes(x)], to, tag))
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         """Start receiving into `out` from rank `source`."""
-        return _Transfer(self._group.recv([as_bytes(out)], source, tag))
+        return GlooTransfer(self._group.recv([as_bytes(out)], source, tag))
 
 
-class _Transfer:
-    """A Gloo send or receive. Gloo cannot be polled, so the first call of `done` starts a thread that waits."""
+class GlooTransfer:
+    """A Gloo operation. Gloo cannot be polled, so the first call of `done` starts a thread that waits."""
 
     def __init__(self, work: Work) -> None:
         self._work = work
         self._outcome: Future[None] | None = None
 
     def done(self) -> bool:
+        """Return whether the operation has completed, without blocking."""
         if self._outcome is None:
             self._outcome = Future()
             threading.Thread(target=self._wait_in_background, args=(self._outcome,), daemon=True).start()
         return self._outcome.done() and self._outcome.result() is None
 
     def wait(self) -> None:
+        """Block until the operation has completed."""
         if self._outcome is None:
             self._work.wait()
         else:
