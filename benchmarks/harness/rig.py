@@ -35,6 +35,7 @@ class Rig:
         private: Directory of this run for the rig's state and for shared memory.
         per_host: Number of ranks on each host.
         delay_ms: One-way delay of the link.
+        hosts: Number of hosts.
     """
 
     scripts: Path
@@ -42,6 +43,7 @@ class Rig:
     private: Path
     per_host: int = 1
     delay_ms: float = 0
+    hosts: int = len(HOSTS)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -75,7 +77,11 @@ class Rig:
         if existing:  # Taking the rig down would destroy these unrelated namespaces.
             raise SystemExit(f"Network namespaces already exist ({', '.join(existing[:3])}, …). Remove them first.")
         if self.delay_ms:
-            command = [sys.executable, str(self.scripts / "rig_delay.py"), "2", str(self.delay_ms), str(self.mbit)]
+            command = [
+                sys.executable,
+                str(self.scripts / "rig_delay.py"),
+                *map(str, (self.hosts, self.delay_ms, self.mbit)),
+            ]
             with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as switch:
                 try:
                     switch.stdout.readline()
@@ -85,7 +91,7 @@ class Rig:
                     switch.stdout.read()
             return
         try:
-            subprocess.run([script, "up", "2"], env=environment, check=True)
+            subprocess.run([script, "up", str(self.hosts)], env=environment, check=True)
             yield
         finally:
             subprocess.run([script, "down"], env=environment, check=True)

@@ -58,6 +58,10 @@ def fit(
     workers: int = 1,
     backend: World | None = None,
     allreduce: AllreduceMode = "auto",
+    join: str | None = None,
+    site: str | None = None,
+    min_replicas: int | None = None,
+    deadline: float | None = None,
     partitioned: bool = False,
     partition: str | None = None,
     cluster: Cluster | str | Path | None = None,
@@ -202,6 +206,11 @@ def fit(
         allreduce: How processes add their gradients or weights. "ordered" adds in rank order, so that the result is
             bitwise identical on every backend. "native" uses the allreduce of MPI or Gloo, or of NCCL on GPUs, and
             gives that up. The default, "auto", is "native" if each process has its own GPU, and otherwise "ordered".
+        join: Address "HOST:PORT" of `anabranch coordinator`, to train as one site of a job whose sites start
+            separately, and may fail and join. A site is one worker, which `parallelism="fsdp"` can shard.
+        site: Name of this site, which selects the order of its data. A name such as "0/3" reads only part 0 of 3.
+        min_replicas: Number of sites below which the job saves and waits. Default: 1.
+        deadline: Seconds after which a round goes on without a slow site, which then rejoins. Default: no limit.
         partitioned: Whether each rank passes only its own shard as `data`. Otherwise every rank passes the full
             dataset, which is divided among the workers.
         partition: How the training set is divided among the workers. "shuffled", the default, is IID. "sorted" or

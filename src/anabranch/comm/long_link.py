@@ -98,6 +98,8 @@ class LongLink(ABC):
     for each peer, and `round_trip` is in seconds.
     """
 
+    has_long_link = True  # so that a `BucketedMean` can use it in place of a communicator
+
     def __init__(self, rank: int, size: int, connections: int, round_trip: float, meter: LinkMeter) -> None:
         self.rank, self.size, self.connections, self.round_trip = rank, size, connections, round_trip
         self._in_flight = 2 * _MIN_IN_FLIGHT  # pieces

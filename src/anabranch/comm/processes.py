@@ -109,7 +109,13 @@ def open_session(
     """
     check_process_backends()
     implementation = load_backend(backend)
-    session = implementation.session(user_group, timeout)
+    with sharing_errors(implementation.session(user_group, timeout), implementation) as comm:
+        yield comm
+
+
+@contextmanager
+def sharing_errors(session: Session, implementation: BackendModule) -> Iterator[Communicator]:
+    """Yield the communicator of `session`, and close that or pass an exception on to all of its ranks."""
     try:
         yield session.comm
         session.close()
@@ -137,18 +143,23 @@ def _serialize_error(error: BaseException, rank: int) -> str:
     return json.dumps([kind, f"{message} (rank {rank})" if getattr(error, "of_rank", None) is None else message])
 
 
+def read_join_seconds(default: float | None = None) -> float:
+    """Return the seconds that a rank waits for others to join."""
+    try:
+        return float(os.environ.get(JOIN_SECONDS, default or _DEFAULT_JOIN_SECONDS))
+    except ValueError:
+        raise UsageError(
+            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
+        ) from None
+
+
 def await_ranks(absent: Callable[[], str], timeout: float | None = None) -> None:
     """Poll until all ranks have joined, and print a notice if that takes minutes.
 
     `absent` returns a description of the missing ranks, or an empty string once all have joined. `timeout` replaces the
     default of `JOIN_SECONDS`.
     """
-    try:
-        limit = float(os.environ.get(JOIN_SECONDS, timeout or _DEFAULT_JOIN_SECONDS))
-    except ValueError:
-        raise UsageError(
-            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
-        ) from None
+    limit = read_join_seconds(timeout)
     start, notified = time.monotonic(), False
     while missing := absent():
         waited = time.monotonic() - start

@@ -75,6 +75,7 @@ class Attachment:
     Attributes:
         replica: The result of `spread`.
         site: This rank's site, or None if every rank is a worker of its own.
+        is_site: Whether the framework's ranks are one site of a job that meets at a store, or survives failures.
         rank: The number of this rank among those of all sites.
         undo: Callbacks that undo changes to the trainer when training ends.
         is_active: Whether training has neither finished nor failed.
@@ -100,7 +101,12 @@ class Attachment:
         wrappers = [part for part in wrapper.modules() if isinstance(part, DistributedDataParallel)]
         options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
         self.site: DDPSite | None = None
-        if (group := options.get("process_group")) is not None:
+        self.is_site = options.get("store") is not None or bool(options.get("survive"))
+        # A running job replaces the weights of a site that joins it.
+        self._loaded_checksums = self._compute_checksums() if self.is_site else None
+        if self.is_site:
+            options |= _find_site_group(options, size, wrappers)
+        elif (group := options.get("process_group")) is not None:
             options["process_group"] = group() if callable(group) else group
             self.site = find_site(options["process_group"], size, wrappers)
         self._process_group, self._size = options.get("process_group"), size
@@ -112,10 +118,11 @@ class Attachment:
                     options["examples"] = self.site.add(options["examples"])
             self.replica = spread(module, optimizers, settings.strategy, **options)
             self.undo, self.is_active = undo.pop_all(), True
-        self.rank = dist.get_rank() if self.site else self.replica.rank
+        self._is_group = bool(self.site) or (self.is_site and size > 1)
+        self.rank = dist.get_rank() if self._is_group else 0 if self.is_site else self.replica.rank
         self.before_finishing: Callable[[], None] = lambda: None
         self._undo_last = ExitStack()  # outlasts `undo`, because a trainer may finish early to load its best model
-        if not self.site and self.replica.size != size:
+        if not (self.site or self.is_site) and self.replica.size != size:
             error = UsageError(
                 f"The job has {self.replica.size} ranks, but the trainer divides the data among {size}. Configure the "
                 "trainer for distributed training, for example with use_cpu=True or devices=N."
@@ -127,8 +134,10 @@ class Attachment:
 
     def connect(self) -> AbstractContextManager[Communicator]:
         """Return a context with the communicator of all ranks of all sites. Collective."""
-        if self.site:
+        if self._is_group:
             return connect_all_sites()
+        if self.is_site:
+            return nullcontext(self.replica.comm.alone())
         if self.is_active:
             return nullcontext(self.replica.comm)
         return open_spread_session("auto", "ordered", self._process_group)
@@ -222,7 +231,7 @@ class Attachment:
 
     @property
     def _has_local_weights(self) -> bool:
-        return self.replica.size > 1 and not capabilities_of(self.replica.strategy).shares_gradients
+        return self.replica.comm.size > 1 and not capabilities_of(self.replica.strategy).shares_gradients
 
     def abort(self, error: BaseException) -> None:
         """Detach from the trainer, and report `error` to the other ranks."""
@@ -312,7 +321,7 @@ class Attachment:
             problem = f"was saved with {old}, but this run has {new}"
         elif changes := _describe_changes(header.get("options"), _list_options(self.replica.strategy)):
             problem = f"was saved with {changes}"
-        elif header["checksums"] != self._compute_checksums():
+        elif header["checksums"] != (self._loaded_checksums or self._compute_checksums()):
             problem = "has a strategy state that belongs to other weights than those that the trainer has loaded"
         return tensors, header, problem
 
@@ -348,6 +357,20 @@ class Attachment:
 
     def _compute_checksums(self) -> list[int]:
         return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+def _find_site_group(
+    options: Mapping[str, Any], size: int, wrappers: Sequence[DistributedDataParallel]
+) -> dict[str, Any]:
+    """Return the argument of `spread` that makes the framework's `size` ranks one site."""
+    if options.get("process_group") is not None:
+        raise UsageError("With store or survive, all ranks of the trainer form one site. Remove process_group.")
+    if size > 1 and options.get("survive"):
+        raise UsageError(
+            "The trainer cannot survive the loss of one of its own ranks, because it gathers its logs from all. Start "
+            "a trainer for each site, and connect them with store= in place of survive."
+        )
+    return {"process_group": wrappers[0].process_group} if size > 1 and wrappers else {}
 
 
 def check_not_sharded(module: nn.Module) -> None:

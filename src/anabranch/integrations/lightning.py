@@ -78,6 +78,11 @@ class SpreadCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
         """Attach the strategy, and restore its state if the trainer resumes."""
+        if self._settings.options.get("store") is not None or self._settings.options.get("survive"):
+            raise UsageError(
+                "Lightning cannot skip to the step of a running job, so it does not support store or survive. Use "
+                "anabranch.spread in your own loop, or the callback for transformers."
+            )
         steps = trainer.num_training_batches / trainer.accumulate_grad_batches
         self._attachment = attachment = Attachment(
             self._settings,

@@ -2,6 +2,7 @@
 
 import inspect
 import math
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -38,7 +39,8 @@ class SpreadCallback(TrainerCallback):
             checkpoint's model, with a warning.
         options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`. With a
             `process_group` that has one rank of each site, DDP runs inside the sites. It may be a function without
-            arguments that returns the group, which every rank calls when training starts.
+            arguments that returns the group, which every rank calls when training starts. With
+            `store`, this trainer is one site of a job, and skips the steps that the job has taken without it.
 
     Attributes:
         replica: The result of `anabranch.spread`, or None before training begins.
@@ -80,6 +82,9 @@ class SpreadCallback(TrainerCallback):
             path = _get_state_path(checkpoint, attachment.rank)
             attachment.resume(path.read_bytes() if path.is_file() else None, checkpoint)
 
+        if attachment.is_site:
+            _follow_job(attachment, trainer)
+
         # The trainer has no event before it evaluates, saves, loads the best model or clips.
         attachment.wrap(trainer, "evaluate", attachment.synchronized)
         attachment.wrap(trainer, "predict", attachment.synchronized)
@@ -92,7 +97,7 @@ class SpreadCallback(TrainerCallback):
         capabilities = capabilities_of(replica.strategy)
         if capabilities.averages_gradients:
             attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
-        if args.average_tokens_across_devices and replica.size > 1 and not capabilities.shares_gradients:
+        if args.average_tokens_across_devices and replica.comm.size > 1 and not capabilities.shares_gradients:
             for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
                 attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
             if attachment.site:
@@ -115,6 +120,38 @@ def _find_training_call() -> tuple[Any, str | None, Any]:
     raise UsageError(
         "SpreadCallback was not called by transformers.Trainer.train. Use anabranch.spread in other loops."
     )
+
+
+def _follow_job(attachment: Attachment, trainer: Any) -> None:
+    """Make `trainer` skip the steps, with their batches and learning rates, that the job took without this site."""
+    if not hasattr(trainer, "_run_epoch"):
+        attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
+        raise error
+    run_epoch, get_batch_samples, replica = trainer._run_epoch, trainer.get_batch_samples, attachment.replica
+
+    def skip(steps: int) -> None:
+        with warnings.catch_warnings(action="ignore"):  # torch expects a step of the optimizer in between
+            for _ in range(steps):
+                trainer.lr_scheduler.step()
+        trainer.state.global_step += steps
+        trainer.control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
+
+    def run_or_skip_epoch(**arguments: Any) -> None:
+        end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"]
+        if trainer.state.global_step < end <= replica.steps or replica.steps >= trainer.state.max_steps:
+            skip(min(end, replica.steps) - trainer.state.global_step)
+        else:
+            run_epoch(**arguments)
+
+    def get_or_skip_batches(*args: Any, **kwargs: Any) -> Any:
+        batches = get_batch_samples(*args, **kwargs)
+        if trainer.state.global_step >= replica.steps:
+            return ([], None) if trainer.control.should_training_stop else batches
+        skip(1)
+        return [], None
+
+    attachment.replace(trainer, "_run_epoch", run_or_skip_epoch)
+    attachment.replace(trainer, "get_batch_samples", get_or_skip_batches)
 
 
 def _get_state_path(checkpoint: str | Path, rank: int) -> Path:

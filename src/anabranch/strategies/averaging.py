@@ -118,7 +118,13 @@ class Averaging:
 
         optimizer = task.optimizer(self.rule, w)
         balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
-        averager = Averager(task, comm, self.compress, balancer=balancer)
+        averager = Averager(
+            task,
+            comm,
+            self.compress,
+            balancer=balancer,
+            weight_by_examples=self.weight_by_examples and bool(task.sites),
+        )
         outer = make_outer_optimizer(task, comm, self.outer_optimizer, common) if self.outer_optimizer else None
         if self.weight_by_examples or outer:
             averager.weight = self._make_weight(task, comm, select)

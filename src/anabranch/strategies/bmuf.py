@@ -68,7 +68,8 @@ class BMUF:
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and apply the averaged update with block momentum after each round."""
-        eta = 1 - 1 / comm.size if self.block_momentum is None else self.block_momentum
+        workers = task.sites.workers if task.sites else comm.size  # N
+        eta = 1 - 1 / workers if self.block_momentum is None else self.block_momentum
         outer = Rule("sgd", self.block_learning_rate, eta, nesterov=self.nesterov)
         return train_in_rounds(
             task, comm, self.rule, outer, self.every, self.compress, weight_by_examples=self.weight_by_examples

@@ -236,7 +236,7 @@ def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float =
     These are steps (4) to (6) of `averaging.py`:
     W^{i+1} = W^i + gain/k Σ (W_j - W^i), where `common` holds W^i and `w` holds W_j.
     """
-    if averager.size == 1:
+    if averager.is_alone:
         common.copy_(w)  # The mean of one update is that update; computing W + (w - W) would only round it.
         return
     w.sub_(common)  # ΔW_j

@@ -56,6 +56,7 @@ class Rounds:
                 step, is_unchanged = task.step(loss, batch), True
             if self.every is not None and task.steps % self.every == 0:
                 self.synchronize()
+                task.admit_sites()
                 is_unchanged = False
             if step:
                 yield step

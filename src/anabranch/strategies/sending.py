@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import cache
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -35,6 +35,9 @@ from anabranch.strategies.parameter_server.vectors import (
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sites import SiteMean
 
 
 class FactorMean:
@@ -257,7 +260,7 @@ class Averager:
     Attributes:
         weight: Function that returns this rank's weight in the next average, or None for equal weights. The weights
             of all ranks must have a mean of 1.
-        size: Number of ranks. With one rank, nothing is sent.
+        is_alone: Whether there will never be another worker, so that nothing is sent.
         has_labels: Whether any rank had a label in the last call of `gradient`. If not, the gradient is 0.
     """
 
@@ -273,16 +276,21 @@ class Averager:
         push: Push = GRADIENTS,
         weight_by_examples: bool = False,
     ) -> None:
+        if (sites := task.sites) and sites.membership.settings.is_fixed:
+            comm, sites = sites.connect_fixed(), None
+        self._sites = sites
         self.weight: Callable[[], float] | None = None
         if weight_by_examples:
             weight = compute_example_weight(task, comm)
             self.weight = lambda: weight
         self._balancer, self.has_labels = balancer, True
-        self.size, self.comm, self._task, self._overlap = comm.size, comm, task, overlap
-        self._gradual: BucketedMean | LowRankMean | None = None
+        self.is_alone, self.comm, self._task, self._overlap = comm.size == 1 and not sites, comm, task, overlap
+        self._gradual: BucketedMean | LowRankMean | SiteMean | None = None
         self._step_size = torch.zeros(1, dtype=torch.float64)  # step size per unit of gradient; 0 until it is set
         objective, w = task.objective, task.objective.weights
-        if comm.size > 1 and (rank := parse_powersgd_rank(compress)):
+        if sites:
+            self._gradual = sites.make_mean(w, make_codec(compress), weight_by_examples=weight_by_examples)
+        elif comm.size > 1 and (rank := parse_powersgd_rank(compress)):
             check_not_model_parallel(comm, compress)
             self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
             task.keep(f"warm start of {name}", self._gradual.warm, scope="replicated")
@@ -294,6 +302,11 @@ class Averager:
             task.keep(name, self._gradual.error)
             task.keep(f"worth of {name}", self._step_size, scope="replicated")
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
+
+    @property
+    def size(self) -> int:
+        """The number of workers, which changes as sites fail and join."""
+        return len(self._sites.membership.members) if self._sites else self.comm.size
 
     def set_step_size(self, step_size: float) -> None:
         """Set the learning rate of future gradients, and rescale the compression residual to match.

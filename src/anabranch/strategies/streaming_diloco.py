@@ -138,6 +138,7 @@ class StreamingDiLoCo:
         def settle() -> None:
             for part in parts:
                 part.settle()
+            task.admit_sites()
 
         @overwriting
         def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
@@ -180,8 +181,12 @@ class _Fragment:
         # The shards of a model must communicate in the same steps, so one without a share sends a zero.
         is_empty_share = not len(w) and hasattr(comm, "over_parts")
         self._message = w.new_zeros(1) if is_empty_share else self._delta
-        codec = make_codec(options.compress) if comm.size > 1 and not is_empty_share else None
-        self._mean = BucketedMean(comm, self._message, codec, task.objective.applied)
+        codec = make_codec(options.compress) if (comm.size > 1 or task.sites) and not is_empty_share else None
+        self._mean = (
+            task.sites.make_mean(self._message, codec, weight_by_examples=options.weight_by_examples)
+            if task.sites
+            else BucketedMean(comm, self._message, codec, task.objective.applied)
+        )
         self._rule = options.outer_optimizer or make_outer_rule(options)
         self._state = [self._common, self._mean.error] if len(self._mean.error) else [self._common]
         self._file = self._open_file() if options.offload else None
@@ -254,6 +259,8 @@ class _Fragment:
 
     def receive(self, alpha: float) -> None:
         self.settle()  # 10
+        if self._task.sites and not self.is_pending:  # Sites may change the common weights only in a committed round.
+            return
         delta = self._delta if self.is_pending else self._delta.zero_()  # a restart drops the update
         self._outer.step(delta.to(self._common.device))  # 11
         self._mix(alpha)  # 12

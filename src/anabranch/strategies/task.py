@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -50,6 +50,9 @@ from anabranch.strategies.task_state import (
 )
 from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sites import Sites
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 _STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
@@ -89,9 +92,12 @@ class Task:
         eval_every: Number of steps between evaluations, or None if there is one after each epoch.
         is_mid_epoch: Whether an evaluation between two batches of an epoch is in progress.
         sole_driver: The strategy that runs this task, if no user's loop or callback runs between its steps.
+        sites: The other sites of the job, if this rank belongs to a site that may fail and join. The strategy's
+            communicator then has only this worker.
     """
 
     sole_driver: object = None
+    sites: "Sites | None" = None
 
     def __init__(
         self,
@@ -159,6 +165,11 @@ class Task:
     def steps(self) -> int:
         """Number of updates so far, including those before a resume. Synchronous ranks have the same count."""
         return self._log.steps
+
+    @property
+    def registered(self) -> Mapping[str, Tensor]:
+        """The tensors that the strategy has passed to `keep` and `keep_all`, by name."""
+        return self._state.registered
 
     def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None, scope: Scope = "per rank") -> None:
         """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately.
@@ -236,7 +247,7 @@ class Task:
         Use it if the workers' weights differ at the end of an epoch or, with `eval_every`, between two batches. The
         call takes no simulated time.
         """
-        self._get_evaluation_weights = weights
+        self._get_evaluation_weights = self.sites.get_common_weights if self.sites else weights
 
     def before_saving(self, settle: Callable[[], None]) -> None:
         """Register the callback `settle`, which finishes pending communication before each checkpoint."""
@@ -260,6 +271,8 @@ class Task:
         Raises:
             Interrupted: A rank received a stop signal. A checkpoint was written.
         """
+        if self.sites:
+            self.sites.enter()
         while self._position or not self.is_done:  # if training ended in mid-epoch, the strategy must end that epoch
             start, self._position = self._position, 0
             self.objective.start_epoch(derive_seed(self._seed, self.epoch))
@@ -270,6 +283,14 @@ class Task:
             else:
                 yield self.shard.batches(self.epoch)
             self._end_epoch(comm)
+        if self.sites:
+            self.sites.end()
+
+    def admit_sites(self) -> None:
+        """Let waiting sites join. Call it where no update is half applied, soon after each round."""
+        if self.sites:
+            last = self._by_steps.steps if self._by_steps else self.stopping.limit * getattr(self.shard, "steps", 0)
+            self.sites.admit(is_last_step=self.steps == last)
 
     def step(self, loss: float, batch: Batch) -> Step:
         """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.
@@ -296,6 +317,8 @@ class Task:
         step = Step(self._log.steps, epoch, loss, examples, norm_to_scalar(norm))
         self._log.steps += 1
         self._edits.forget()
+        if self.sites:
+            self.sites.count_step(self.steps)
         labels, self._step_labels = self._step_labels, 0.0
         self._tally.add(step, self._diverged, labels)
         return step
@@ -446,6 +469,9 @@ class Task:
                 self._is_final_saved = True
                 return
         last, max_steps = self.shard.steps, self._by_steps and self._by_steps.max_steps
+        if start and (start == last or self.steps == max_steps):  # saved by `save_within_step`
+            self._has_drawn = True
+            return
         for done, batch in enumerate(self.shard.batches(self.epoch, start), start + 1):
             steps = self.steps
             yield batch
@@ -472,16 +498,25 @@ class Task:
         self.check_finite()
         if self._journal.needs_state():
             self._settle()
-            state = self._collect_state(done)
-            tensors = state.tensors | self._state.collect_within_epoch(self._tally)
-            scopes = self._state.get_scopes(tensors)
-            self._monitor.save(replace(state, tensors=tensors, position=done, scopes=scopes), comm)
+            self._save_at(comm, done, {})
         else:
             self._settle()
         if signal_number:
             comm.barrier()
             where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
             raise Interrupted(signal_number, f"Stopped by a signal in {where}.")
+
+    def save_within_step(self, comm: Communicator, replaced: Mapping[str, Tensor]) -> None:
+        """Write a checkpoint as if the current step had ended, with some tensors `replaced`, and without settling."""
+        done = self.steps - self.epoch * self.shard.steps
+        if self._journal.needs_state() and 0 < done <= self.shard.steps:
+            self.check_finite()
+            self._save_at(comm, done, replaced)
+
+    def _save_at(self, comm: Communicator, done: int, replaced: Mapping[str, Tensor]) -> None:
+        state = self._collect_state(done)
+        tensors = {**state.tensors, **self._state.collect_within_epoch(self._tally), **replaced}
+        self._monitor.save(replace(state, tensors=tensors, position=done, scopes=self._state.get_scopes(tensors)), comm)
 
     def _evaluate_mid_epoch(self, comm: Communicator) -> tuple[int, bool]:
         """Evaluate without affecting training, and return (signal number or 0, checkpoint due)."""

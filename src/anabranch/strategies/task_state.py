@@ -137,6 +137,9 @@ OBJECTIVE = "objective."
 CORRECTION = "correction."
 """Prefix of the marker tensors that `Task.uses_correction` adds to a checkpoint."""
 
+MEMBERSHIP = "membership"
+"""Name of the tensor that tells which round of a job across sites a checkpoint holds."""
+
 _BEST = "best."
 _WITHIN_EPOCH = "within the epoch."
 _STATE = "state."
@@ -275,7 +278,8 @@ class CheckpointState:
     def restore_within_epoch(self, tally: Tally) -> None:
         """Restore the running loss and the random generators from a checkpoint that was saved within an epoch."""
         saved = {name: tensor.flatten().clone() for name, tensor in self.restored(_WITHIN_EPOCH).items()}
-        tally.loss, tally.examples = float(saved["tally"][0]), int(saved["tally"][1])
+        if "tally" in saved:  # A site that joins within an epoch has none.
+            tally.loss, tally.examples = float(saved["tally"][0]), int(saved["tally"][1])
         for number, stream in enumerate(self._objective.streams()):
             state = saved.get(f"noise.{number}")
             if state is not None and state.shape == stream.get_state().shape:  # another device has another generator

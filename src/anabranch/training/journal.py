@@ -291,17 +291,19 @@ class RunJournal(NullJournal):
 
     def end(self) -> None:
         self._checkpoints.finish()
-        self._record_link()
+        if self._link_start is not None and (now := _read_link_meters(self._comm)) is not None:
+            self.record_link(now - self._link_start)
         self.finished.append(self._running)
         self._running = {}
         for callback in self._callbacks:
             callback.on_task_end(self.finished[-1]["task"])
 
-    def _record_link(self) -> None:
-        """Add this worker's use of a long link since the task began or was resumed to the task's summary."""
-        if self._link_start is None or (now := _read_link_meters(self._comm)) is None:
-            return
-        totals = torch.cat([now - self._link_start, now.new_ones(1)])
+    def record_link(self, meters: Tensor) -> None:
+        """Add this worker's use of a long link to the task's summary, from the bytes and seconds of this rank.
+
+        `meters` holds the bytes sent, and the seconds of sending, working and waiting.
+        """
+        totals = torch.cat([meters, meters.new_ones(1)])
         self._reduce_over_replica(totals, "sum")
         sent, sending, working, waiting, shards = totals.tolist()
         if sent:

@@ -49,6 +49,7 @@ from anabranch.training.pretrain import LikelihoodMonitor, pretrain
 from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
 from anabranch.training.run import ResolvedRun, count_surviving_servers, get_surviving_ranks, run_on_leader
 from anabranch.training.run_directory import RunDirectory
+from anabranch.training.site import Site, make_site_shard
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter
@@ -138,7 +139,7 @@ class ModelWorkload:
         try:
             if comm.rank == 0:
                 logger.info(_describe_hardware(run))
-            phases = ModelPhases(self, replica, journal, prefetcher)
+            phases = ModelPhases(self, replica, journal, prefetcher, comm)
             if tokens:
                 tokens.prepare_for_trackers(phases.model)
             try:
@@ -203,7 +204,11 @@ class ModelWorkload:
         """Return this rank's shard of the training data for the training or fine-tuning `phase`."""
         run = self.run
         rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
-        if run.dataset.partitions:
+        if name := run.config.parallel.site:
+            shard = make_site_shard(
+                rows, name, phase.batch, run.seed, run.numerics.weight_dtype, is_first=self.backend.is_leader
+            )
+        elif run.dataset.partitions:
             shard = Shard.from_local_data(
                 rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype
             )
@@ -246,9 +251,15 @@ class ModelPhases(ResolvedPhases):
     """
 
     def __init__(
-        self, workload: ModelWorkload, replica: ModelReplica, journal: RunJournal, prefetcher: Prefetcher | None
+        self,
+        workload: ModelWorkload,
+        replica: ModelReplica,
+        journal: RunJournal,
+        prefetcher: Prefetcher | None,
+        ranks: Communicator,
     ) -> None:
         super().__init__(workload.run, replica.team)
+        self._ranks = ranks
         self._workload, self._replica, self._journal = workload, replica, journal
         self._prefetcher, self._evaluator = prefetcher, Evaluator(workload.run)
         self.model = replica.prepare_model(journal)
@@ -330,8 +341,16 @@ class ModelPhases(ResolvedPhases):
         shard = self._workload.make_shard(phase, comm, self._prefetcher)
         if name == TRAINING and comm.rank == 0:
             warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)
+        join = None
+        if run.config.parallel.join is not None:
+            site = Site(run, self._workload.folder, self._ranks, self._replica, journal)
+            join, plan = (
+                partial(site.train, plan.strategy, network, name),
+                replace(plan, seed=site.derive_seed(plan.seed)),
+            )
         with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)), _recomputing(run, network, comm):
-            kept_epoch = supervise(network, shard, plan, comm, journal, name, self._workload.backend.wrap_objective)
+            wrap = self._workload.backend.wrap_objective
+            kept_epoch = supervise(network, shard, plan, comm, journal, name, wrap, run=join)
         self._replica.gather(network, journal)
         if kept_epoch is not None:
             journal.record_kept_epoch(kept_epoch, eval_every)

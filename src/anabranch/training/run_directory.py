@@ -4,6 +4,7 @@
     environment.json     versions, machine and commit
     data.json            fingerprint and preprocessing of the data
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
+    membership.jsonl     for a site of a job: one line per round, and per admission of this site
     checkpoints/000007/  the newest checkpoints (see `checkpoint_format.py`)
     frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     summary.json         the results; present once the run has finished
@@ -20,7 +21,7 @@ import re
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,7 +45,7 @@ _CHECKPOINT_FILE = (
     rf"checkpoints/(\d{{6,}}(\.damaged)?|\.\d{{6,}}\.partial)/({_CHECKPOINT_PART}|\.{_CHECKPOINT_PART}\.partial)"
 )
 _STARTUP_FILE = (
-    r"config\.toml|environment\.json|data\.json|steps\.jsonl|report\.html|frozen\.safetensors"
+    r"config\.toml|environment\.json|data\.json|steps\.jsonl|membership\.jsonl|report\.html|frozen\.safetensors"
     r"|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
 )
 
@@ -79,6 +80,11 @@ class RunDirectory:
     def steps(self) -> Path:
         """Path of the log of training steps and epochs."""
         return self.path / "steps.jsonl"
+
+    @property
+    def membership(self) -> Path:
+        """The log of a site's rounds, with who contributed to each."""
+        return self.path / "membership.jsonl"
 
     @property
     def events(self) -> Path:
@@ -133,7 +139,7 @@ class RunDirectory:
         """
         files = (self.config, self.steps, self.summary, self.model, self.frozen, self.environment, self.data)
         others = (self.cluster, self.events, self.checkpoints, self.evaluation, self.images, self.report)
-        return (*files, *others, self.simulation)
+        return (*files, *others, self.simulation, self.membership)
 
     def is_run(self) -> bool:
         """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""
@@ -189,6 +195,22 @@ class RunDirectory:
     def read_record(self, *, steps: bool = False) -> Iterator[dict[str, Any]]:
         """Yield the entries of the run's `steps.jsonl` log. Per-step entries are skipped unless `steps` is true."""
         return read_record(self.steps, steps=steps)
+
+    def append_membership(self, entry: dict[str, Any]) -> None:
+        """Add a line to `membership.jsonl`."""
+        try:
+            with self.membership.open("a", encoding="utf-8") as file:
+                file.write(f"\n{json.dumps(entry)}" if file.tell() else json.dumps(entry))  # A kill may cut a line.
+        except OSError as error:
+            raise storage_error(self.membership, error) from error
+
+    def read_membership(self) -> list[dict[str, Any]]:
+        """Return the complete entries of `membership.jsonl`, or none if the run is not a site."""
+        entries = []
+        for line in self.membership.read_bytes().splitlines() if self.membership.is_file() else ():
+            with suppress(ValueError):
+                entries.append(json.loads(line))
+        return entries
 
     def read_epochs(self) -> list[dict[str, Any]]:
         """Return the epoch entries of `steps.jsonl` for all tasks, in order."""

@@ -5,6 +5,7 @@ examples, as in De Filippo De Grazia, Stoianov & Zorzi 2012.
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -102,12 +103,14 @@ def supervise(
     name: str,
     wrap_objective: ObjectiveWrapper = identity_wrapper,
     held_out: Measure | None = None,
+    run: Callable[[Callable[[TaskState | None], Task]], Task] | None = None,
 ) -> int | None:
     """Train `network` in place on labeled data. `name` identifies this training in logs and checkpoints.
 
     Every rank calls this function with its own shard and an identical `network`. `wrap_objective` is applied to the
     network's objective before training. If `held_out` is given, the stopping criterion monitors the validation error
-    that it computes.
+    that it computes. `run` replaces the usual run of the strategy. It gets a function that creates the task from a
+    saved state, and returns the task that has finished.
 
     Returns:
         The index (from 0) of the epoch whose weights were restored, or None if the final weights were kept.
@@ -131,28 +134,36 @@ def supervise(
     measure, quantity = (held_out, "validation error") if held_out else _choose_monitored_metric(network, plan, shard)
     if measure and isinstance(network, ShardedNetwork):
         measure = partial(_measure_on_first_part, measure, network.comm)
-    task = Task(
-        wrap_objective(objective, name, comm),
-        shard,
-        plan.stopping,
-        seed=supervised_seed(plan.seed, shard.rank),
-        name=name,
-        restored=restored,
-        monitor=journal,
-        measure=measure,
-        finish=math.sqrt if quantity == RMS_ERROR else float,
-        quantity=quantity,
-        keep_best=plan.keep_best,
-        watch=plan.progress_check,
-        make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
-        norm_mode="clipped" if _is_fused(objective) else plan.norm_mode,
-    )
-    if plan.counter:
-        task.uses_correction(_LABEL_COUNTS)
-    if plan.uneven_shards:
-        task.pool_statistics()
+    wrapped = wrap_objective(objective, name, comm)
+
+    def make_task(state: TaskState | None) -> Task:
+        task = Task(
+            wrapped,
+            shard,
+            plan.stopping,
+            seed=supervised_seed(plan.seed, shard.rank),
+            name=name,
+            restored=state,
+            monitor=journal,
+            measure=measure,
+            finish=math.sqrt if quantity == RMS_ERROR else float,
+            quantity=quantity,
+            keep_best=plan.keep_best,
+            watch=plan.progress_check,
+            make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
+            norm_mode="clipped" if _is_fused(objective) else plan.norm_mode,
+        )
+        if plan.counter:
+            task.uses_correction(_LABEL_COUNTS)
+        if plan.uneven_shards:
+            task.pool_statistics()
+        return task
+
     check_runs_on_parts(exchange_of(plan.strategy), comm)
-    run_task(plan.strategy, task, comm, journal)
+    if run:
+        task = run(make_task)
+    else:
+        run_task(plan.strategy, task := make_task(restored), comm, journal)
     if not plan.keep_best:
         return None
     task.restore_best(comm)

@@ -31,6 +31,7 @@ class Run:
         evaluation: Evaluation results on the held-out set.
         simulation_metrics: Virtual-time metrics, if the run is part of a simulation.
         gradient_norms: Up to `MAX_LOSS_POINTS` pairs (step, highest gradient norm) for each task that recorded them.
+        membership: The entries of a site's membership log.
     """
 
     folder: Path
@@ -44,6 +45,7 @@ class Run:
     evaluation: Json | None = None
     simulation_metrics: Json | None = None
     gradient_norms: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    membership: list[Json] = field(default_factory=list)
 
     @property
     def tasks(self) -> list[str]:
@@ -92,6 +94,7 @@ def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
         read_json(directory.evaluation),
         read_json(directory.simulation),
         {task: points for task, values in norms.items() if (points := bin_norms(values))},
+        directory.read_membership() if steps else [],
     )
 
 

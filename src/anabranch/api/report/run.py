@@ -6,6 +6,7 @@ from pathlib import Path
 from anabranch.api.report.charts import build_layout, build_line_chart, escape_markup
 from anabranch.api.report.layers import build_layers_section, encode_png
 from anabranch.api.report.learning import build_learning_section, get_unit
+from anabranch.api.report.membership import build_membership_section
 from anabranch.api.report.page import Chart, Figure, Gallery, Page, Section, Table, Thumbnail, Tile
 from anabranch.api.report.records import Json, Run, read_tensors
 from anabranch.api.report.sections import (
@@ -215,6 +216,7 @@ def build_run_page(run: Run) -> Page:
         build_learning_section([run]),
         build_time_section(run),
         build_asynchrony_section(run),
+        build_membership_section(run),
         build_evaluation_section(run),
         build_layers_section(run),
         build_config_section(run.config, run.environment, (run.summary or {}).get("not_used", ())),

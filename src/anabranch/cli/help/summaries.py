@@ -10,6 +10,7 @@ cluster, on MPI or on torch.distributed.
   anabranch plan        predict time and memory of a large model on a cluster
   anabranch compare     find the best strategy for your model and cluster
   anabranch train       train a model in one process or on several workers
+  anabranch coordinator host a job whose sites start separately, and watch it
 
   anabranch predict     predict classes or values for new data
   anabranch evaluate    evaluate a trained model on its test set or other data
@@ -31,6 +32,21 @@ More: anabranch COMMAND -h, anabranch COMMAND --help, anabranch --version
 """
 
 SUMMARIES = {
+    "coordinator": """\
+usage: anabranch coordinator [--listen HOST:PORT]
+Host the meeting point of a job whose sites start separately, and show them.
+
+  --listen HOST:PORT  address to listen on; default: 127.0.0.1:29400
+
+Connections are neither authenticated nor encrypted. Use a private network or
+a VPN. The coordinator stores nothing, and can be restarted at any time.
+
+Examples:
+  anabranch coordinator --listen 10.0.0.1:29400
+  anabranch train --strategy diloco --join 10.0.0.1:29400 --site 0/2
+
+All options: anabranch coordinator --help
+""",
     "train": """\
 usage: anabranch train [DATA] [OPTIONS]
 Train a model and evaluate it.

@@ -230,8 +230,16 @@ class TorchCommunicator:
         Raises:
             UsageError: The ranks cannot connect to each other.
         """
-        connections, rendezvous, name = read_connections(), run_rendezvous(user_group, timeout), "world"
-        rank, size = rendezvous.rank, rendezvous.size
+        read_connections()  # A wrong setting is reported before any wait.
+        world = cls.connect(run_rendezvous(user_group, timeout))
+        world.user_group = user_group if world.size > 1 else None
+        return world
+
+    @classmethod
+    def connect(cls, rendezvous: Rendezvous) -> "TorchCommunicator":
+        """Return a communicator of the ranks that have met in `rendezvous`. Collective."""
+        connections, name = read_connections(), "world"
+        rank, size, timeout = rendezvous.rank, rendezvous.size, rendezvous.timeout
         if size == 1:
             return cls(_ProcessState(rendezvous, None), name, (0,), 0)
         # The router always has a receive pending, which must not time out while no messages are sent.
@@ -245,7 +253,6 @@ class TorchCommunicator:
         world = cls(process, name, tuple(range(size)), rank)
         if not world.has_long_link:  # Then no part of it needs to measure.
             process.connections = 0
-        world.user_group = user_group
         return world
 
     @classmethod

@@ -92,7 +92,7 @@ def run_rendezvous(user_group: dist.ProcessGroup | None = None, timeout: float |
         PrefixStore(hash_entries(), store),
         rank,
         size,
-        LOOPBACK if on_same_host else address or _find_route_address(addresses),
+        LOOPBACK if on_same_host else address or find_route_address(addresses),
         timeout,
     )
 
@@ -141,10 +141,10 @@ def _find_local_address(store: Store) -> str:
     """
     while isinstance(store, PrefixStore):
         store = store.underlying_store
-    return _find_route_address([platform.node(), getattr(store, "host", ""), os.environ.get("MASTER_ADDR", "")])
+    return find_route_address([platform.node(), getattr(store, "host", ""), os.environ.get("MASTER_ADDR", "")])
 
 
-def _find_route_address(hosts: Sequence[str]) -> str:
+def find_route_address(hosts: Sequence[str]) -> str:
     """Return the IP address of the local network interface that leads to `hosts`, or "" if there is none.
 
     The first non-loopback host is used.

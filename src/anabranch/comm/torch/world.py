@@ -27,12 +27,8 @@ def join(expected: int) -> TorchCommunicator:
 class TorchSession:
     """Gloo implementation of `anabranch.comm.processes.Session`. Only native sums use the user's process group."""
 
-    def __init__(self, user_group: ProcessGroup | None = None, timeout: float | None = None) -> None:
-        self.comm = (
-            TorchCommunicator.world(user_group, timeout)
-            if count_process_group_ranks() or count_torchrun_ranks()
-            else TorchCommunicator.single()
-        )
+    def __init__(self, comm: TorchCommunicator) -> None:
+        self.comm = comm
 
     def close(self) -> None:
         """Close the session after a successful run. Collective."""
@@ -45,7 +41,10 @@ class TorchSession:
         return self.comm.fail(reason)
 
 
-session = TorchSession
+def session(user_group: ProcessGroup | None = None, timeout: float | None = None) -> TorchSession:
+    """Open a session of the ranks of `user_group`, or else of all. Collective."""
+    is_launched = count_process_group_ranks() or count_torchrun_ranks()
+    return TorchSession(TorchCommunicator.world(user_group, timeout) if is_launched else TorchCommunicator.single())
 
 
 def speaks() -> bool:

@@ -221,7 +221,8 @@ class UserLoopTask(Task):
     def load_final_weights(self, comm: Communicator) -> None:
         """Overwrite the objective's weights with those. Collective."""
         assert self._get_evaluation_weights is not None
-        self.settle()
+        if not self.sites:  # They evaluate the weights of the last round, for which nobody waits.
+            self.settle()
         self.is_mid_epoch = self.steps % self._length != 0
         store_evaluation_weights(self._get_evaluation_weights, comm, self._loop.weights)
         self.is_mid_epoch = False
@@ -236,10 +237,14 @@ class UserLoopTask(Task):
         return super().optimizer(rule, weights, scope=scope)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
+        if self.sites:
+            self.sites.enter()
         if self.steps % self._length:
             yield self._rest_of_epoch()
         while self._has_next_step():
             yield chain([_PLACEHOLDER], self._rest_of_epoch())
+        if self.sites:
+            self.sites.end()
 
     def _rest_of_epoch(self) -> Iterator[Batch]:
         while self.steps % self._length and self._has_next_step():

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import ProcessGroup
+from torch.distributed import ProcessGroup, Store
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator, LinkUsage, get_link_usage
@@ -41,11 +41,13 @@ from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
+from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
     from anabranch.integrations.spread.sharded_state import ShardedState
     from anabranch.integrations.spread.site import Site
+    from anabranch.strategies.sites import Sites
 
 STATE_FORMAT = 4
 """The format version of `Spread.state_dict`.
@@ -71,6 +73,11 @@ def spread(
     allreduce: AllreduceMode = "auto",
     process_group: ProcessGroup | None = None,
     broadcast_buffers: bool = True,
+    survive: bool = False,
+    store: Store | str | None = None,
+    site: str | None = None,
+    min_replicas: int | None = None,
+    deadline: float | None = None,
     world: World = "auto",
     **options: Any,
 ) -> "Spread":
@@ -89,6 +96,9 @@ def spread(
     the ranks that hold the same shard, one in each site.
 
     A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
+
+    With `survive` or `store`, sites may fail and join. This works with "averaging", "diloco", "streaming-diloco",
+    "bmuf" and "slowmo". Loop until `Spread.steps` reaches your limit, because it jumps when a site joins.
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
@@ -109,6 +119,13 @@ def spread(
         process_group: The torch.distributed group whose ranks train together. Only they call this function.
             Default: the default process group, if it is initialized.
         broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
+        survive: Whether to continue without ranks that fail. It needs torch.distributed.
+        store: The coordinator at which separately started sites meet, as "HOST:PORT" or as a torch.distributed store.
+            A site is the ranks that shard the module, or those of `process_group` or of a DDP wrapper, or else this
+            process. "allreduce" takes exactly `min_replicas` sites, and ends if one fails.
+        site: With `store`, the name of this site, which should also select its data. Default: host name and process ID.
+        min_replicas: Number of sites below which training waits, with `survive` or `store`. Default: 1.
+        deadline: Seconds after which a round goes on without a slow site, which then rejoins. Default: no limit.
         world: Deprecated name of `backend`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
             or `compress="int8"` (message compression). The class of each strategy documents its options.
@@ -146,25 +163,38 @@ def spread(
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
         sizes = [len(group) for group in group_parameters(module, optimizers)]
-        check_ranks_launched(world, 1)
+        if store is None:
+            check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
-            site = _open_site(module, undo)
-            comm = undo.enter_context(open_spread_session(world, allreduce, process_group))
-            if site:
-                site.check_group(process_group)
-            name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
-            settings = f"{name}, {steps_per_epoch=}, {allreduce=}, {sizes} trained parameters"
-            settings = re.sub(r" at 0x\w+", "", settings)  # the address of a function, such as `outer_optimizer`
-            if (leader_settings := broadcast_text(comm, settings)) != settings:
-                raise UsageError(
-                    f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
-                    f"{leader_settings}. Pass the same arguments on all ranks."
+            shards, sites = _open_site(module, undo), None
+            elastic = None
+            if survive or any(option is not None for option in (store, site, min_replicas, deadline)):
+                from anabranch.integrations.spread.elastic import ElasticOptions
+
+                elastic = ElasticOptions(survive, store, site, min_replicas, deadline, process_group, examples)
+                elastic.check(resolved_strategy, optimizers, world, allreduce)
+            if elastic and store is not None:
+                comm, sites = elastic.join(module, resolved_strategy, shards, undo)
+                torch_ranks = get_torch_ranks(comm.alone(), None)
+            else:
+                launch = undo.enter_context(ExitStack())
+                comm = launch.enter_context(
+                    open_spread_session("torch" if survive else world, allreduce, process_group)
                 )
-            _check_same_sharding(comm, site)
-            comm = undo.enter_context(
-                open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
-            )
+                if shards:
+                    shards.check_group(process_group)
+                torch_ranks = get_torch_ranks(comm, process_group)
+                _check_same_arguments(
+                    comm, resolved_strategy, f"{steps_per_epoch=}, {allreduce=}, {sizes} trained parameters, {survive=}"
+                )
+                _check_same_sharding(comm, shards)
+                if not survive:
+                    comm = undo.enter_context(
+                        open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
+                    )
             broadcast_module(comm, module)
+            if elastic and survive and comm.size > 1:
+                comm, sites = elastic.found(module, resolved_strategy, shards, comm, launch, undo)
             return Spread(
                 module,
                 optimizers,
@@ -174,9 +204,20 @@ def spread(
                 undo,
                 broadcast_buffers=broadcast_buffers,
                 examples=examples,
-                torch_ranks=get_torch_ranks(comm, process_group),
-                site=site,
+                torch_ranks=torch_ranks,
+                site=shards,
+                sites=sites,
             )
+
+
+def _check_same_arguments(comm: Communicator, strategy: Strategy, others: str) -> None:
+    name = strategy if catalogue.name_of(strategy) else type(strategy).__name__
+    settings = re.sub(r" at 0x\w+", "", f"{name}, {others}")  # the address of a function, such as `outer_optimizer`
+    if (leader_settings := broadcast_text(comm, settings)) != settings:
+        raise UsageError(
+            f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
+            f"{leader_settings}. Pass the same arguments on all ranks."
+        )
 
 
 def _open_site(module: nn.Module, undo: ExitStack) -> "Site | None":
@@ -207,9 +248,7 @@ class Spread:
     `state_dict` and `load_state_dict` to save and resume training.
 
     Attributes:
-        rank: Rank of this process, from 0 to `size` - 1. With a sharded module, it is the number of the site.
-        size: Number of ranks, or of sites.
-        comm: Communicator of all ranks. It is closed by `finish`.
+        comm: Communicator of all ranks, or of only this one if sites may fail and join. It is closed by `finish`.
         strategy: The strategy object.
     """
 
@@ -226,8 +265,9 @@ class Spread:
         examples: int | None = None,
         torch_ranks: Collection[int] | None = None,
         site: "Site | None" = None,
+        sites: "Sites | None" = None,
     ) -> None:
-        self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
+        self.comm, self.strategy, self._sites = comm, strategy, sites
         self._site, self._fsdp_modules = site, find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
@@ -236,7 +276,7 @@ class Spread:
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
         self._setup = setup = Setup(
-            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site
+            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
         with torch.no_grad():
             self._groups = [
@@ -269,12 +309,35 @@ class Spread:
         return [ShardedState(site, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners]
 
     @property
+    def rank(self) -> int:
+        """The rank of this process, from 0 to `size` - 1, or the number of its site. It changes when sites fail."""
+        return self._sites.membership.members.index(self._sites.membership.name) if self._sites else self.comm.rank
+
+    @property
+    def size(self) -> int:
+        """The number of ranks, or of sites. It changes when sites fail and join."""
+        return len(self._sites.membership.members) if self._sites else self.comm.size
+
+    @property
+    def steps(self) -> int:
+        """The number of optimizer steps so far. A site that joins a running job takes over the job's number."""
+        return min(runner.steps for runner in self._runners)
+
+    @property
+    def membership_log(self) -> Sequence[Mapping[str, Any]]:
+        """One entry for each round, with its "step" and "contributors", and for each admission of this site.
+
+        It is empty without `survive` or `store`.
+        """
+        return self._sites.membership.log if self._sites else ()
+
+    @property
     def link_usage(self) -> LinkUsage | None:
         """The bytes that this rank has `sent` to distant sites and the `seconds` that took, until `finish`.
 
         It is None unless the ranks are joined by a long link. `comm.time_spent()` has the seconds spent waiting.
         """
-        return get_link_usage(self.comm)
+        return self._sites.membership.lane.meter.read() if self._sites else get_link_usage(self.comm)
 
     def __enter__(self) -> Self:
         return self
@@ -303,9 +366,8 @@ class Spread:
             self._restore_local()
             loaded = [runner.finish() for runner in self._runners]
             share_state(setup.comm, self._state)
-            steps = min(runner.steps for runner in self._runners)
             parameters = dict(setup.module.named_parameters())
-            check_same_weights(setup.comm, parameters, setup.optimizers, steps, loaded=any(loaded))
+            check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
 
     @contextmanager
     def synchronized(self) -> Iterator[None]:
@@ -313,7 +375,8 @@ class Spread:
 
         Between two synchronizations, each rank has its own model. Inside this context the module has the weights that
         `finish` would produce now (without compression), and rank 0's buffers. Afterwards each rank gets its own model
-        back, so training is not affected. Do not step an optimizer inside it.
+        back, so training is not affected. Do not step an optimizer inside it. If sites may fail and join, each enters
+        when it likes, and gets the weights of the last round with its own buffers.
 
         Changes that you make to the weights or buffers inside it are kept. Make them on all ranks: changed weights
         count as loaded ones.
@@ -405,6 +468,9 @@ class Spread:
             problems = all_gather_object(self.comm, self._site.share_text(problem) if self._site else problem)
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
+        if self._sites and self._sites.is_outdated(runner_states[0], saved := int(runner_states[0]["steps"])):
+            notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")
+            return
         with self._guard():
             self._restore_local()
             if _HEADER in state:
@@ -450,7 +516,7 @@ class Spread:
         rank, size = header.get("rank", (self.rank, self.size))
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
             runner.check_state(runner_state)
-            if (rank, size) != (self.rank, self.size) and not runner.is_replicated(runner_state):
+            if (rank, size) != (self.rank, self.size) and not self._sites and not runner.is_replicated(runner_state):
                 raise UsageError(
                     f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
                     f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "

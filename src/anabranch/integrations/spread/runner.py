@@ -39,13 +39,14 @@ from anabranch.strategies import Strategy, TaskState, catalogue
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.overlap import does_overlap_pay
 from anabranch.strategies.sending import check_runs_on_parts
-from anabranch.strategies.task_state import CORRECTION
+from anabranch.strategies.task_state import CORRECTION, MEMBERSHIP
 from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.site import Site
+    from anabranch.strategies.sites import Sites
 
 EDITS = "edits"
 _UNEQUAL_LOADS = (
@@ -65,6 +66,7 @@ class Setup:
     Attributes:
         guard: Context manager that wraps each hook and reports its errors to the other ranks.
         site: The ranks that hold the other shards of the module, or None if it is not sharded.
+        sites: The other sites, if those may fail and join. `comm` then has only this rank.
     """
 
     module: nn.Module
@@ -75,6 +77,7 @@ class Setup:
     guard: Callable[[], AbstractContextManager[None]]
     examples: int | None = None
     site: "Site | None" = None
+    sites: "Sites | None" = None
 
 
 @dataclass(frozen=True)
@@ -141,9 +144,11 @@ class Runner:
             fixed=find_cudnn_parameters(setup.module, list(parameters.values())),
             on_host=on_host,
         )
-        self._site = setup.site
+        self._site, self._sites = setup.site, setup.sites
         if self._site:
-            self._comm = self._site.wrap(self._comm, parameters, capabilities.exchange.codec)
+            self._comm = self._site.wrap(
+                self._comm, parameters, capabilities.exchange.codec, is_alone=self._comm.size == 1 and not self._sites
+            )
             check_runs_on_parts(capabilities.exchange, self._comm)
         self._ids = {id(p) for p in (*self.flat.parameters, *covered)}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
@@ -214,9 +219,14 @@ class Runner:
         """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
+        if self._sites:
+            self._reject_loaded_weights()
+            self.edits.clear()
         self._loop.finishing, self._is_local_step, self._agreement = True, False, None
         announced = self._sync_status().announced
         self._resume_after_update()
+        if self._sites:
+            self._sites.close()
         has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
         return announced
 
@@ -314,7 +324,7 @@ class Runner:
 
     def check_state(self, state: Mapping[str, Tensor]) -> None:
         """Raise a `UsageError` unless the checkpoint `state` matches the current strategy and parameters."""
-        optional: tuple[str, ...] = (EDITS, CORRECTION)
+        optional: tuple[str, ...] = (EDITS, CORRECTION, MEMBERSHIP)
         expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
         mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
         if self._built_in:  # other strategies may add entries as they run
@@ -329,11 +339,16 @@ class Runner:
     def load(self, state: Mapping[str, Tensor]) -> None:
         """Restore the weights and the strategy from a checkpoint that the method `state` returned. Collective."""
         self.flat.pull()
-        self._task.settle()
+        if self._sites:
+            self._sites.catch_new_state(self._task.settle)
+        else:
+            self._task.settle()
         self._agreement = None
         # Earlier releases kept the outer optimizer of a half-precision module in that precision.
         half, dtype = (torch.float16, torch.bfloat16), self.flat.weights.dtype
         tensors = {name: x.to(dtype) if x.dtype in half else x for name, x in state.items()}
+        if self._sites:
+            tensors[MEMBERSHIP] = self._sites.find_position(tensors, int(state["steps"]))
         self._restart(TaskState((), int(state["steps"]), tensors))
         if self._built_in:  # it has restored everything, and the task would keep the checkpoint in memory
             tensors.clear()
@@ -362,9 +377,20 @@ class Runner:
             for _ in self._strategy.run(task, cast(Communicator, comm)):
                 pass
 
+        if self._sites:
+            self._sites.attach(task)
         self._greenlet = greenlet(run)
-        self._greenlet.switch()
+        self._switch()
         self.flat.push()
+
+    def _switch(self) -> None:
+        """Resume the strategy until it pauses. It starts again if the other sites have sent their state."""
+        if not self._sites:
+            self._greenlet.switch()
+        elif restored := self._sites.catch_new_state(self._greenlet.switch):
+            self._restart(restored)
+            restored.tensors.clear()
+            self.edits.restore(None)
 
     def _on_scaler_step(self, step: ScalerStep) -> None:
         prepared, self._scaler_prepared = self._scaler_prepared, False
@@ -473,6 +499,7 @@ class Runner:
             return
         self.flat.pull(values=self._needs_weights)
         self.edits.record_step()
+        self._reject_loaded_weights()
         if (
             self._site and self._is_exchange_step
         ):  # all shards must keep loaded weights, even if only some have noticed them
@@ -492,6 +519,16 @@ class Runner:
             self.flat.pull(values=self._needs_weights)
         self.edits.record_exchange()
 
+    def _reject_loaded_weights(self) -> None:
+        """Treat edits as a part of the update if sites may come and go, because those cannot agree on a restart."""
+        if self._sites and (self.edits.announced or self._is_exchange_step):
+            if self.edits.announced and self.edits.loaded:
+                raise UsageError(
+                    "Weights cannot be loaded into the module while sites may fail and join. Load them before calling "
+                    "spread, or resume with load_state_dict of its result."
+                )
+            self.edits.clear()
+
     def _resume_after_update(self) -> None:
         """Resume the paused strategy after the optimizer has updated the weights.
 
@@ -501,7 +538,7 @@ class Runner:
         is_edited = not (self._lockstep or self._is_local_step) and (edits.loaded or edits.announced)
         local = weights.clone() if is_edited else None
         self._may_post = self._built_in and len(self._setup.optimizers) == 1 and has_long_link(self._comm)
-        self._greenlet.switch()
+        self._switch()
         agreement, self._may_post = self._agreement, False
         if agreement is None:
             if local is not None and edits.loaded and self._built_in:

@@ -97,10 +97,10 @@ class Site:
                 text = next(filter(None, [text, *all_gather_object(comm, text)]), "")
         return text
 
-    def wrap(self, comm: Communicator, parameters: Mapping[str, Tensor], codec: str) -> Communicator:
+    def wrap(self, comm: Communicator, parameters: Mapping[str, Tensor], codec: str, *, is_alone: bool) -> Communicator:
         """Return the communicator `comm` between the sites, for a strategy that runs on shards of `parameters`."""
         wrapped = _ShardCommunicator(comm, self, parameters)
-        if codec != NONE and comm.size > 1 and not parse_powersgd_rank(codec):  # PowerSGD has an error of its own
+        if codec != NONE and not is_alone and not parse_powersgd_rank(codec):  # PowerSGD has an error of its own
             wrapped.check_equally_sharded(f"compress='{codec}' would make its copies differ", "Pass compress='none'")
         return cast(Communicator, wrapped)
 

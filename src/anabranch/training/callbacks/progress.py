@@ -308,6 +308,7 @@ class BarDisplay(Display):
     def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
         self._task, self._rate, self._score = task, RateMeter(task), ""
+        self._last_step = _count_completed_steps(task) - 1
         self._bar = self._progress.add_task(
             task.name,
             total=task.max_steps or task.max_epochs * task.steps_per_epoch,
@@ -318,7 +319,8 @@ class BarDisplay(Display):
         )
 
     def on_step(self, task: str, step: Step) -> None:
-        self._progress.advance(self._bar)
+        self._progress.advance(self._bar, max(1, step.index - self._last_step))  # A site that joins skips steps.
+        self._last_step = step.index
         if self.tokens and self.tokens.workers:
             self._progress.update(
                 self._bar,

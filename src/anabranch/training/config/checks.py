@@ -2,6 +2,8 @@
 
 from typing import Literal, get_args
 
+from anabranch.comm.membership.board import Coordinator
+from anabranch.comm.membership.member import check_fixed_options, check_site_options
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
 from anabranch.models.parallel.plan import Cut
@@ -10,7 +12,9 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
+from anabranch.strategies.sites import describe_strategy
 from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, TrainingOptions
 from anabranch.training.config.tables import with_model_defaults
@@ -47,6 +51,7 @@ def check_before_launch(config: Config) -> None:
     _check_needs(config, "parameter server", "steps")
     if config.parallel.cut == "fsdp":
         _check_fsdp(config)
+    _check_join(config)
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
             f"{flag('survive')} requires a synchronous strategy, but this run uses an asynchronous one. Remove it. To "
@@ -72,6 +77,9 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
+    _check_join(config)
+    if config.parallel.join is not None:
+        describe_strategy(strategy, "join")
     if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
         _check_fsdp(config)
         _check_runs_on_shards(config, strategy)
@@ -284,6 +292,42 @@ def _check_parallelism(config: Config) -> None:
         check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
     if config.model.description.kind == "dbn" and parallel.cut != "units":
         raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('cut', parallel.cut)}.")
+
+
+def _check_join(config: Config) -> None:
+    """Reject options that do not suit a site of a job, or that only a site can use."""
+    parallel, join = config.parallel, flag("join")
+    if parallel.join is None:
+        if unused := [name for name in ("site", "min_replicas", "deadline") if config[name] is not None]:
+            raise UsageError(f"{flag(unused[0])} has no effect without {join}. Pass both or neither.")
+        return
+    Coordinator.find(parallel.join)
+    check_site_options(parallel.site, parallel.min_replicas, parallel.deadline)
+    if parallel.site is None:
+        raise UsageError(f"{join} needs a name for this site, which selects its data. Add {flag('site')}.")
+    parse_site_part(parallel.site)
+    if parallel.strategy == "allreduce":
+        check_fixed_options(parallel.min_replicas, parallel.deadline)
+    if parallel.workers > 1:
+        raise UsageError(
+            f"A site is one worker, but this one has {parallel.workers}. To divide its work among "
+            f"{parallel.workers} processes, use {flag('cut', 'fsdp')} and {flag('split')} {parallel.workers} instead."
+        )
+    training = config.training
+    conflicts = {  # Each site would take these decisions on its own.
+        flag("survive"): parallel.survive,
+        flag("cut", parallel.cut): parallel.split != 1 and parallel.cut != "fsdp",
+        flag("allreduce", "native"): parallel.allreduce == "native",
+        flag("data_servers"): parallel.data_servers,
+        flag("patience"): training.patience is not None,
+        flag("keep", "best"): training.keep == "best",
+        flag("stop", "convergence"): training.stop == "convergence",
+        flag("max_seconds"): config.run.max_seconds is not None,
+        "a DBN": config.model.description.kind == "dbn",
+        "simulated workers": parallel.world == "simulated",
+    }
+    if conflict := next((name for name, applies in conflicts.items() if applies), None):
+        raise UsageError(f"{join} cannot be combined with {conflict}. Remove one of them.")
 
 
 def _check_fsdp(config: Config) -> None:

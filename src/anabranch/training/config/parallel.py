@@ -3,6 +3,7 @@
 The options include those that the built-in strategies declare.
 """
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, make_dataclass, replace
 from functools import reduce
@@ -201,6 +202,16 @@ class _Processes:
     survive: bool = option(False, resumable=True)
     """If a process fails or hangs, let the surviving processes take over its workers from the last checkpoint.
     Requires Open MPI 5."""
+    join: Annotated[str | None, tyro.conf.arg(metavar="HOST:PORT")] = option(None, resumable=True)
+    """Train as one site of a job whose sites start separately, and may fail and join.
+    The address is that of `anabranch coordinator`. A site is one worker, which --parallelism fsdp can shard."""
+    site: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
+    """Name of this site, for --join. It selects the order in which the site reads its data.
+    A name K/N, such as 0/3, reads only part K of N parts, so that sites with the same data repeat no example."""
+    min_replicas: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
+    """Number of sites below which the job saves and waits, for --join. Default: 1. allreduce takes exactly as many."""
+    deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
+    """Seconds after which a round goes on without a slow site, which then rejoins, for --join. Default: no limit."""
     allreduce: AllreduceMode = option("auto", timing=True)
     """How processes add their gradients or weights.
     ordered: in rank order, so that results are bitwise identical on every backend and number of processes.
@@ -363,3 +374,12 @@ class RankLayout:
                 f"workers. Start at least {server_ranks + self.span} ranks."
             )
         return (started - server_ranks) // self.span
+
+
+def parse_site_part(name: str) -> tuple[int, int] | None:
+    """Return K and N if the name of a site is "K/N", which stands for part K of N parts of the data."""
+    if not (match := re.fullmatch(r"([0-9]+)/([0-9]+)", name)):
+        return None
+    if int(match[1]) >= int(match[2]):
+        raise UsageError(f"{flag('site')} {name} names a part of the data, counted from 0. Use K/N with K below N.")
+    return int(match[1]), int(match[2])

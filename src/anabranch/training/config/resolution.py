@@ -16,6 +16,7 @@ from anabranch.training.config.defaults import (
     RBMHeuristics,
     default_batch_size,
 )
+from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.utils.fields import DefaultFloat
@@ -47,7 +48,12 @@ def resolve_defaults(
         config = config.with_options(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
     if config.training.batch_size is None and (limit := config.model.description.max_default_batch):
         config = config.with_options(batch_size=min(limit, default_batch_size(examples, config.parallel.workers)))
-    common_arguments = config.capabilities(), config.parallel.workers, examples
+    workers = config.parallel.workers
+    if (site := config.parallel.site) is not None:  # The defaults should suit the job, not its one site.
+        _, parts = parse_site_part(site) or (0, 1)
+        workers = parts if parts > 1 else config.parallel.min_replicas or 1
+        examples = examples * workers // parts
+    common_arguments = config.capabilities(), workers, examples
     if layerwise:
         units = config.model.units
         heuristics: Heuristics = RBMHeuristics(

@@ -1,0 +1,380 @@
+"""Inject faults into jobs of three sites, and check that none hangs and that all members keep equal weights.
+
+    python benchmarks/site_faults.py --rig FOLDER      # 200 faults on four hosts, as root; ten minutes
+    python benchmarks/site_faults.py --faults 12       # on loopback, without cut links
+
+The faults are kills of a site or of all sites, freezes, cut links, and kills and freezes of the coordinator. Each comes
+at a random moment, or during a synchronization, or while a site receives the state. Killed sites restart with or
+without their last checkpoint. A fault may begin before the previous one has ended. The jobs differ in their strategy,
+and in whether their sites are sharded. The heartbeat timeout is 2 s.
+
+After each round, every member logs a checksum and a few projections of the common weights. The checksums must be equal.
+The projections must match a serial replay of the membership log, which is written here from the papers' formulas.
+A job with a codec is checked only for equality.
+"""
+
+import argparse
+import json
+import mmap
+import os
+import random
+import signal
+import sys
+import time
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+import anabranch
+from anabranch.comm.membership import lane
+from anabranch.comm.membership.board import HEARTBEAT_SECONDS
+from anabranch.comm.membership.member import Membership
+from harness.sites import Hosts, open_hosts, wait_until
+
+SITES, EVERY, RATE, SHAPE, TIMEOUT, HANG_SECONDS = 3, 4, 0.02, (60, 200), 2.0, 90.0
+TRAINING, SYNCHRONIZING, RECEIVING = range(3)
+
+
+@dataclass(frozen=True)
+class JobSpec:
+    """A job: the arguments of `spread`, the processes per site, and what its outer optimizer does."""
+
+    strategy: str
+    shards: int
+    min_replicas: int
+    outer_rate: float
+    momentum: float
+    nesterov: bool = True
+
+    @property
+    def delay(self) -> int:
+        """The steps from the start of a round until it is applied."""
+        return int(self.strategy.startswith("streaming"))
+
+
+JOBS = (
+    JobSpec("diloco", 1, 1, 0.7, 0.9),
+    JobSpec("streaming-diloco --fragments 2 --delay 1 --compress none", 2, 2, 0.4, 0.9),
+    JobSpec("diloco", 2, 2, 0.7, 0.9),
+    JobSpec("streaming-diloco --fragments 2 --delay 1 --compress none", 1, 1, 0.4, 0.9),
+    JobSpec("averaging", 1, 2, 1.0, 0.0),
+    JobSpec("slowmo", 2, 1, 1.0, 0.5, nesterov=False),
+    JobSpec("bmuf", 1, 2, 1.0, 0.5),
+    JobSpec("streaming-diloco --fragments 2 --delay 1 --compress bf16", 1, 2, 0.4, 0.9),
+)
+
+
+def make_model() -> nn.Linear:
+    torch.manual_seed(0)
+    return nn.Linear(SHAPE[1], SHAPE[0], bias=False, dtype=torch.float64)
+
+
+def make_batch(site: str, step: int) -> tuple[Tensor, Tensor]:
+    generator = torch.Generator().manual_seed(zlib.crc32(f"{site} {step}".encode()))
+    return torch.randn(4, sum(SHAPE), generator=generator, dtype=torch.float64).split(SHAPE[::-1], 1)
+
+
+def project(weights: Tensor) -> list[float]:
+    directions = torch.randn(4, weights.numel(), generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    return (directions @ weights.flatten()).tolist()
+
+
+class Shared:
+    """Numbers in memory that the controller shares with the sites: their phases and steps, and the last step."""
+
+    def __init__(self) -> None:
+        numbers = torch.frombuffer(mmap.mmap(-1, 8 * (2 * SITES + 1)), dtype=torch.int64)
+        self.phases, self.steps, self.limit = numbers.split([SITES, SITES, 1])
+        self.limit.fill_(sys.maxsize)
+
+
+def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int, start: str, *, resumes: bool) -> None:
+    """Train as process `rank` of site `number`. `start` is a path that is unique to this start of the site."""
+    name, model = f"site{number}", make_model()
+    if spec.shards > 1:
+        dist.init_process_group("gloo", f"file://{start}", rank=rank, world_size=spec.shards)
+        fully_shard(model)
+
+    def write(entry: dict[str, Any]) -> None:
+        if rank == 0:
+            with (hosts.folder / "rounds.jsonl").open("a", encoding="utf-8") as file:
+                file.write(json.dumps(entry | {"site": name}) + "\n")
+
+    instrument(write, shared.phases[number])
+    optimizer, checkpoint = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.{rank}.safetensors"
+    options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas}
+    with anabranch.spread(model, optimizer, spec.strategy, every=EVERY, **options) as replica:
+        if resumes:
+            resume(replica, checkpoint)
+        logged = len(replica.membership_log)
+        while (step := replica.steps) < shared.limit:
+            x, y = make_batch(name, step)
+            optimizer.zero_grad()
+            (model(x) - y).square().mean().backward()
+            shared.phases[number] = SYNCHRONIZING if (step + 1) % (EVERY >> spec.delay) == 0 else TRAINING
+            optimizer.step()
+            shared.phases[number], shared.steps[number] = TRAINING, replica.steps
+            time.sleep(0.01)
+            if len(replica.membership_log) > logged:
+                logged, entry = len(replica.membership_log), replica.membership_log[-1]
+                with replica.synchronized():
+                    weights = model.weight.full_tensor() if spec.shards > 1 else model.weight
+                    weights = weights.detach().clone()
+                write(
+                    {"kind": "weights", "id": entry["id"], "crc": zlib.crc32(weights.numpy()), "at": project(weights)}
+                )
+                if entry["round"] % 3 == 0:
+                    save(replica, checkpoint)
+
+
+def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> None:
+    """Write each entry of the membership log at once, since a kill may follow, and show when the state is arriving."""
+    log, receive = Membership._log, lane.receive_state
+
+    def log_and_write(self: Membership, kind: str, **entry: object) -> None:
+        log(self, kind, **entry)
+        write(self.log[-1])
+
+    def show_and_receive(*arguments: Any) -> Any:
+        phase.fill_(RECEIVING)
+        return receive(*arguments)
+
+    Membership._log, lane.receive_state = log_and_write, show_and_receive
+
+
+def save(replica: anabranch.Spread, path: Path) -> None:
+    state = {name: x.to_local() if isinstance(x, DTensor) else x for name, x in replica.state_dict().items()}
+    safetensors.torch.save_file({name: x.clone() for name, x in state.items()}, path.with_suffix(".partial"))
+    path.with_suffix(".partial").replace(path)
+
+
+def resume(replica: anabranch.Spread, path: Path) -> None:
+    saved = safetensors.torch.load_file(path) if path.exists() else {}
+    identities = [saved["membership"].tolist() if saved else None]
+    if dist.is_initialized():  # A kill may have come between the saves of the shards.
+        dist.all_gather_object(identities := identities * dist.get_world_size(), identities[0])
+    if saved and all(identity == identities[0] for identity in identities):
+        state = replica.state_dict()
+        for name, x in state.items():
+            (x.to_local() if isinstance(x, DTensor) else x).copy_(saved[name])
+        replica.load_state_dict(state)
+
+
+class Controller:
+    """The processes of one job, and the faults that strike them."""
+
+    def __init__(self, spec: JobSpec, hosts: Hosts, rng: random.Random) -> None:
+        self.spec, self.hosts, self.rng, self.shared = spec, hosts, rng, Shared()
+        self.problems, self.faults = list[str](), Counter[str]()
+        self._repairs: list[tuple[float, Callable[[], object]]] = []
+        self._coordinator: int | None = hosts.start_coordinator()
+        self._sites: dict[int, list[int]] = {}
+        self._finished, self._starts = set[int](), 0
+        for number in range(SITES):
+            self._start(number, resumes=False)
+
+    def run(self, faults: int) -> None:
+        """Inject the faults, let the job recover, and have it finish."""
+        while sum(self.faults.values()) < faults:
+            if (not self._repairs or self.rng.random() < 0.6) and not self._await_progress():
+                return
+            self._strike()
+            self._wait(lambda: False, self.rng.uniform(0, 0.6))
+        if self._await_progress(everyone=True):
+            self.shared.limit.fill_(int(self.shared.steps.max()) + 10 * EVERY + 1)
+            if not self._wait(lambda: len(self._finished) == SITES, HANG_SECONDS):
+                self.problems.append("The job did not finish.")
+
+    def _await_progress(self, *, everyone: bool = False) -> bool:
+        """Wait for all repairs, and then for two rounds."""
+        self._wait(lambda: not self._repairs, HANG_SECONDS)
+        seen = [set[int]() for _ in range(SITES)]
+
+        def has_progressed() -> bool:
+            for steps, step in zip(seen, self.shared.steps.tolist(), strict=True):
+                steps.add(step)
+            return (all if everyone else any)(len(steps) > 2 * EVERY for steps in seen)
+
+        if not self._wait(has_progressed, HANG_SECONDS):
+            self.problems.append(f"The job hangs at the steps {self.shared.steps.tolist()}.")
+        return not self.problems
+
+    def _wait(self, condition: Callable[[], object], seconds: float) -> bool:
+        def look() -> object:
+            due = [repair for at, repair in self._repairs if at <= time.monotonic()]
+            self._repairs = [(at, repair) for at, repair in self._repairs if repair not in due]
+            for repair in due:
+                repair()
+            for number, processes in self._sites.items():
+                for process in list(processes):
+                    if (code := self.hosts.poll(process)) is not None:
+                        processes.remove(process)
+                        self.problems += [f"site{number} ended with code {code}."] * bool(code)
+                        self._finished |= set() if processes else {number}
+            return self.problems or condition()
+
+        return wait_until(look, seconds) and not self.problems
+
+    def _start(self, number: int, *, resumes: bool) -> None:
+        self._starts += 1
+        start = str(self.hosts.folder / f"start{self._starts}")
+        work = partial(run_site, self.spec, self.hosts, self.shared, number, start=start, resumes=resumes)
+        self._sites[number] = [
+            self.hosts.start(number, f"site{number}", partial(work, rank)) for rank in range(self.spec.shards)
+        ]
+
+    def _after(self, seconds: float, repair: Callable[[], object]) -> None:
+        self._repairs.append((time.monotonic() + seconds, lambda: repair()))
+
+    def _kill(self, number: int, *, resumes: bool) -> None:
+        self.hosts.kill(*self._sites.pop(number))
+        self.shared.phases[number] = TRAINING
+        self._after(self.rng.uniform(0, 0.8), partial(self._start, number, resumes=resumes))
+
+    def _restart_coordinator(self) -> None:
+        self._coordinator = self.hosts.start_coordinator()
+
+    def _strike(self) -> None:
+        rng, hosts, phases = self.rng, self.hosts, self.shared.phases
+        if not self._sites:
+            return
+        moment = rng.choice(["at random", "in a synchronization", "in a join"])
+        if moment == "in a join" and len(self._sites) == SITES:  # Somebody has to join.
+            self._kill(rng.choice([*self._sites]), resumes=True)
+            self.faults["kill, at random"] += 1
+        phase = {"in a synchronization": SYNCHRONIZING, "in a join": RECEIVING}.get(moment)
+        if phase and not self._wait(lambda: (phases == phase).any(), 4):
+            moment = "at random"
+        if not self._sites:
+            return
+        kinds = (
+            ["kill"] * 4 + ["freeze"] * 3 + ["kill all", "kill coordinator", "kill coordinator", "freeze coordinator"]
+        )
+        kind, number = rng.choice(kinds + ["cut off", "cut link"] * 2 * hosts.on_rig), rng.choice([*self._sites])
+        seconds = rng.uniform(0.2, 1.6 * TIMEOUT)
+        if "coordinator" in kind and self._coordinator is None:
+            return
+        self.faults[f"{kind}, {moment}"] += 1
+        with (hosts.folder / "faults.log").open("a", encoding="utf-8") as log:
+            print(time.strftime("%X"), kind, number, f"{seconds:.1f} s", moment, self.shared.steps.tolist(), file=log)
+        if kind == "kill":  # A site without a checkpoint could found a second job, if it were ever alone.
+            self._kill(number, resumes=self.spec.min_replicas == 1 or number == 0 or rng.random() < 0.5)
+        elif kind == "kill all":
+            for each in list(self._sites):
+                self._kill(each, resumes=True)
+        elif kind == "kill coordinator":
+            hosts.kill(self._coordinator)
+            self._coordinator = None
+            self._after(seconds / 2, self._restart_coordinator)
+        elif kind.startswith("freeze"):
+            process = rng.choice(self._sites[number]) if kind == "freeze" else self._coordinator
+            hosts.send_signal(process, signal.SIGSTOP)
+            self._after(seconds, partial(hosts.send_signal, process, signal.SIGCONT))
+        else:
+            others = [host for host in range(hosts.count) if host != number]
+            for other in others if kind == "cut off" else [rng.choice(others)]:
+                hosts.set_link(number, other, is_up=False)
+                self._after(1.5 * seconds, partial(hosts.set_link, number, other, is_up=True))
+
+
+@dataclass
+class ReplayState:
+    """The common weights and their momentum, and each site's own weights, at the end of `step`."""
+
+    step: int
+    common: Tensor
+    momentum: Tensor
+    local: dict[str, Tensor]
+
+
+def replay_round(spec: JobSpec, state: ReplayState, entry: dict[str, Any], joined: set[str]) -> ReplayState:
+    """Return the state after the round `entry`. The sites in `joined` begin it with the common weights."""
+
+    def train(site: str, weights: Tensor, steps: range) -> Tensor:
+        for step in steps:
+            x, y = make_batch(site, step)
+            weights = weights - RATE * 2 / y.numel() * ((x @ weights.view(SHAPE).T - y).T @ x).flatten()
+        return weights
+
+    sent, half = entry["step"], len(state.common) // 2
+    part = slice(None) if not spec.delay else slice(half) if sent % EVERY == 0 else slice(half, None)
+    starts = {
+        site: state.common if site in joined else state.local.get(site, state.common) for site in entry["members"]
+    }
+    local = {site: train(site, weights, range(state.step, sent)) for site, weights in starts.items()}
+    gradient = state.common[part] - torch.stack([local[site][part] for site in entry["contributors"]]).mean(0)
+    common, momentum = state.common.clone(), state.momentum.clone()
+    momentum[part] = spec.momentum * momentum[part] + gradient
+    common[part] -= spec.outer_rate * (gradient + spec.momentum * momentum[part] if spec.nesterov else momentum[part])
+    for site, weights in local.items():
+        local[site] = train(site, weights, range(sent, sent + spec.delay)).clone()
+        local[site][part] = (local[site][part] + common[part]) / 2 if spec.delay else common[part]
+    return ReplayState(sent + spec.delay, common, momentum, local)
+
+
+def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int, float | None]:
+    """Return the problems in the sites' log, its number of rounds, and the largest relative error of the replay."""
+    log = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
+    rounds = {entry["id"]: entry for entry in reversed(log) if entry["kind"] == "round" and entry["step"] < last_step}
+    checksums, projections, joins = defaultdict(set), {}, defaultdict(list)
+    for entry in log:
+        if entry["kind"] == "weights" and entry["id"] in rounds:
+            checksums[entry["id"]].add(entry["crc"])
+            projections[entry["id"]] = torch.tensor(entry["at"], dtype=torch.float64)
+        elif entry["kind"] == "join":
+            joins[entry["id"]].append(entry)
+    problems = [
+        f"The weights differ after round {rounds[key]['round']}." for key in checksums if len(checksums[key]) > 1
+    ]
+    if "bf16" in spec.strategy:
+        return problems, len(rounds), None
+    weights = make_model().weight.detach().flatten()
+    states, worst = {0: ReplayState(0, weights, torch.zeros_like(weights), {})}, 0.0
+    for entry in sorted(rounds.values(), key=lambda entry: entry["round"]):  # A job that stops may repeat rounds.
+        joined = {join["site"] for join in joins[entry["parent"]] if join["time"] <= entry["time"]}
+        state = states[entry["id"]] = replay_round(spec, states[entry["parent"]], entry, joined)
+        if (logged := projections.get(entry["id"])) is not None:
+            worst = max(worst, float((logged.new_tensor(project(state.common)) - logged).norm() / logged.norm()))
+    return problems + [f"The replay is off by {worst:.2g}."] * (worst > 1e-9), len(rounds), worst
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rig", type=Path, help="Directory with the rig's scripts, to run on four hosts as root.")
+    parser.add_argument("--faults", type=int, default=200, help="Faults over all jobs. Default: 200.")
+    parser.add_argument("--jobs", type=int, nargs="+", choices=range(len(JOBS)), default=range(len(JOBS)))
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--out", type=Path, help="New directory for the logs. Default: none are kept.")
+    options = parser.parse_args()
+    os.environ[HEARTBEAT_SECONDS], faults, failed = str(TIMEOUT), Counter[str](), False
+    torch.set_num_threads(1)
+    for number in options.jobs:
+        spec, began = JOBS[number], time.monotonic()
+        with open_hosts(SITES + 1, options.rig, 200, 5, options.out and options.out / str(number)) as hosts:
+            controller = Controller(spec, hosts, random.Random(f"{options.seed} {number}"))
+            controller.run(-(-options.faults // len(options.jobs)))
+            hosts.kill_all()
+            problems, rounds, error = check_log(spec, hosts.folder / "rounds.jsonl", int(controller.shared.limit))
+        faults += controller.faults
+        failed |= bool(problems := controller.problems + problems)
+        replay = "no replay" if error is None else f"replay off by {error:.1g}"
+        print(f"{spec.strategy}, {spec.shards} per site, min_replicas={spec.min_replicas}")
+        print(f"  {controller.faults.total()} faults, {rounds} rounds, {replay}, {time.monotonic() - began:.0f} s")
+        print(*(f"  FAILED: {problem}\n" for problem in problems[:5]), sep="", end="", flush=True)
+    print(f"{faults.total()} faults:", *(f"  {count:3} {kind}" for kind, count in sorted(faults.items())), sep="\n")
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

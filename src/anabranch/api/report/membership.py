@@ -1,0 +1,59 @@
+"""The report section of a site that shows who took part in each round of its job."""
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+
+from anabranch.api.report.charts import build_line_chart
+from anabranch.api.report.page import Section, Table
+from anabranch.api.report.records import Json, Run
+from anabranch.utils.charts import Axis, Series
+from anabranch.utils.formatting import format_count, format_duration
+
+_MAX_CHANGES = 200
+
+
+def build_membership_section(run: Run) -> Section | None:
+    """Build the timeline of the sites. Return None unless the run is a site that has logged a round."""
+    if not (rounds := [entry for entry in run.membership if entry["kind"] == "round"]):
+        return None
+    names = list(dict.fromkeys(name for entry in rounds for name in entry["members"]))
+    series = [_build_series(name, row, rounds) for row, name in enumerate(names, 1)]
+    note = "A line shows the rounds to which a site contributed. All lines have a gap where this site was away."
+    axes = Axis("step"), Axis("site", ticks=tuple(range(1, len(names) + 1)))
+    changes = list(_iter_changes(run.membership))
+    caption = "Changes" if len(changes) <= _MAX_CHANGES else f"The last {_MAX_CHANGES} of {len(changes):,} changes"
+    text = (
+        f"This site, {run.config['parallel'].get('site')}, took part in {format_count(len(rounds), 'round')}, and "
+        f"waited {format_duration(sum(entry['waited'] for entry in rounds))} for them. membership.jsonl lists them all."
+    )
+    chart = build_line_chart("membership", "Contributors", note, series, *axes)
+    table = Table(caption, ("step", "change"), tuple(changes[-_MAX_CHANGES:]), words=True)
+    return Section("sites", "Sites", (text,), (chart, table))
+
+
+def _build_series(name: str, row: int, rounds: Sequence[Json]) -> Series:
+    """Return the first and the last step of each unbroken run of rounds to which the site contributed."""
+    steps: list[float] = []
+    rows: list[float | None] = []
+    runs = groupby(enumerate(rounds), lambda pair: (name in pair[1]["contributors"], pair[1]["round"] - pair[0]))
+    for (has_contributed, _), pairs in runs:
+        if has_contributed:
+            span = [entry["step"] for _, entry in pairs]
+            steps += [span[0], span[-1], span[-1] + 0.5]
+            rows += [row, row, None]
+    return Series(name, steps[:-1], rows[:-1])
+
+
+def _iter_changes(log: Sequence[Json]) -> Iterator[tuple[str, str]]:
+    members: list[str] = []
+    for entry in log:
+        step = f"{entry['step']:,}"
+        if entry["kind"] == "join":
+            yield step, f"This site received the state of {entry['source']} in {format_duration(entry['seconds'])}."
+            continue
+        yield from ((step, f"{name} was left out, because {reason}.") for name, reason in entry["dropped"].items())
+        if new := [name for name in entry["members"] if name not in members or name in entry["dropped"]]:
+            yield step, f"{', '.join(new)} took part from this round on."
+        idle = [name for name in entry["members"] if name not in entry["contributors"]]
+        yield from ((step, f"The update of {name} was not finite.") for name in idle)
+        members = entry["members"]

@@ -1,0 +1,282 @@
+"""A process's connection to the store of a job: the log of events, and the heartbeats of all processes.
+
+A call of torch's store can block for as long as a link is down. So only background threads call it, each with a client
+of its own, and they are replaced when they are stuck. Everybody else reads what those threads have last seen.
+"""
+
+import json
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from queue import Empty, SimpleQueue
+from typing import Any, cast
+
+from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+
+from anabranch.comm.membership.job import Event, Job, encode, get_site
+from anabranch.errors import UsageError
+
+HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
+"""Name of the environment variable that sets after how many seconds a silent site counts as failed."""
+
+_DEFAULT_HEARTBEAT_SECONDS = 10.0
+_PREFIX, _LOG, _NO_VALUE = "anabranch sites 1", "log", b"?"  # The number is the version of the protocol.
+_BEAT_SECONDS, _IDLE_SECONDS, _FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.1, 0.5, 0.001, 0.02
+_PROBE_SECONDS = 0.3  # of silence, after which a process's port is tried
+_REPOST_SECONDS = 2.0  # An event can be lost with a connection.
+_INCIDENTAL = ("id", "round_trip", "seconds")  # Events that differ only in these are the same.
+_MAX_LINES = 8  # A longer log is replaced by its result.
+
+
+def read_heartbeat_seconds() -> float:
+    """Return the seconds after which a silent site counts as failed."""
+    text = os.environ.get(HEARTBEAT_SECONDS, "").strip()
+    with suppress(ValueError):
+        if 1 <= (seconds := float(text or _DEFAULT_HEARTBEAT_SECONDS)) < float("inf"):
+            return seconds
+    raise UsageError(f"The environment variable {HEARTBEAT_SECONDS} must be at least 1 second, but is {text!r}.")
+
+
+@dataclass(frozen=True)
+class Coordinator:
+    """The way to a store. With a `host`, it is a `TCPStore`, and otherwise `store` is some other kind."""
+
+    host: str = ""
+    port: int = 0
+    store: Store | None = None
+
+    @classmethod
+    def find(cls, store: object) -> "Coordinator":
+        """Return the coordinator for a torch store or for an address such as "10.0.0.1:29400"."""
+        if isinstance(store, Store):
+            inner = store
+            while isinstance(inner, PrefixStore):
+                inner = inner.underlying_store
+            return cls(inner.host, inner.port, store) if isinstance(inner, TCPStore) else cls(store=store)
+        host, _, port = store.rpartition(":") if isinstance(store, str) else ("", "", "")
+        if not (host and port.isdecimal() and 0 < int(port) < 2**16):
+            raise UsageError(
+                f"The coordinator must be given as HOST:PORT or as a torch.distributed store, but got {store!r}. "
+                "`anabranch coordinator` prints its address."
+            )
+        return cls(host.strip("[]"), int(port))
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}" if self.host else type(self.store).__name__
+
+    def connect(self, timeout: float) -> Store:
+        """Return a new client, or raise `OSError` or `RuntimeError`."""
+        if self.host:  # torch would print a long warning for each failed try.
+            socket.create_connection((self.host, self.port), timeout).close()
+        if self.store is None or isinstance(self.store, TCPStore):
+            return PrefixStore(_PREFIX, TCPStore(self.host, self.port, timeout=timedelta(seconds=timeout)))
+        return PrefixStore(_PREFIX, self.store.clone())
+
+
+@dataclass
+class Pulse:
+    """What this process has seen of another's heartbeat.
+
+    Attributes:
+        status: The content of the last heartbeat.
+        beats: Number of different heartbeats seen.
+        silence: Seconds since then, without the time in which the store did not answer.
+        has_exited: Whether its port has refused a connection since then.
+    """
+
+    status: dict[str, Any] = field(default_factory=dict)
+    beats: int = 0
+    silence: float = 0.0
+    has_exited: bool = False
+    is_probed: bool = False
+
+
+class Board:
+    """The view of `process` on the job at `coordinator`. Without a `process`, it only watches.
+
+    Attributes:
+        job: The job as last read, or None before the first answer. Treat it as immutable.
+        pulses: The heartbeats by process.
+        status: What this process's heartbeat tells the others.
+        round_trip: Shortest time in which the store has answered, in seconds.
+        is_busy: Whether somebody waits for news, so that the log is read often.
+        timeout: Seconds after which a silent process counts as failed.
+    """
+
+    def __init__(self, coordinator: Coordinator, process: str = "", terms: tuple[str, str] | None = None) -> None:
+        self.coordinator, self.timeout = coordinator, read_heartbeat_seconds()
+        self.job: Job | None = None
+        self.pulses: dict[str, Pulse] = {}
+        self.status: dict[str, Any] = {}
+        self.round_trip, self.is_busy = float("inf"), False
+        self._process, self._own_terms, self._terms = process, terms, dict[str, str]()
+        self._changed, self._wake = threading.Condition(), threading.Event()
+        self._outbox, self._posted = SimpleQueue[bytes](), dict[bytes, float]()
+        self._listener: socket.socket | None = None
+        self._heard_at, self._generation, self._closed = time.monotonic(), 0, threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._start(self._supervise)
+
+    def listen(self, address: str) -> None:
+        """Open a port that carries no data. The system closes it with this process, which others notice at once."""
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        self._listener = socket.create_server((address, 0), family=family)
+        self.status = self.status | {"address": self._listener.getsockname()[:2]}
+
+    def close(self) -> None:
+        """Stop the heartbeat. The other sites then continue without this one."""
+        self._closed.set()
+        self._wake.set()
+        if self._listener:
+            self._listener.close()
+        deadline = time.monotonic() + 2  # A thread that leaves torch while the interpreter exits would abort it.
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    @property
+    def unreachable_seconds(self) -> float:
+        """The seconds since the store last answered."""
+        return time.monotonic() - self._heard_at
+
+    def post(self, event: Event) -> None:
+        """Append `event` to the log, unless that was just done. It may get lost, so repeat it until it has effect."""
+        now, key = time.monotonic(), encode({name: x for name, x in event.items() if name not in _INCIDENTAL})
+        with self._changed:
+            self._posted = {line: at for line, at in self._posted.items() if now - at < _REPOST_SECONDS}
+            if key not in self._posted:
+                self._posted[key] = now
+                self._outbox.put(encode(event))
+
+    def wait(self, known: Job | None, seconds: float = 0.05) -> Job | None:
+        """Return the job as soon as it is another than `known`, after `nudge`, or after `seconds`."""
+        with self._changed:
+            if self.job is known:
+                self._changed.wait(seconds)
+            return self.job
+
+    def nudge(self) -> None:
+        """End all calls of `wait`."""
+        with self._changed:
+            self._changed.notify_all()
+
+    def refresh(self) -> None:
+        """Have the log read again now."""
+        self._wake.set()
+
+    def get_terms(self, digest: str) -> str | None:
+        """Return the text of the job's terms, or None if it has not been read yet."""
+        return self._terms.get(digest)
+
+    def explain_failure(self, process: str) -> str:
+        """Return why `process` counts as failed, or ""."""
+        pulse = self.pulses.get(process, Pulse())
+        return "it ended" if pulse.has_exited else "it fell silent" if pulse.silence > self.timeout else ""
+
+    def _start(self, target: Callable[..., None], *arguments: object) -> None:
+        thread = threading.Thread(target=target, args=arguments, daemon=True, name="anabranch store")
+        self._threads = [*(each for each in self._threads if each.is_alive()), thread]
+        thread.start()
+
+    def _supervise(self) -> None:
+        while not self._closed.is_set():
+            self._generation += 1
+            for loop in (self._read_log, self._read_pulses, *[self._write] * bool(self._process)):
+                self._start(self._keep_connected, loop, self._generation)
+            began = time.monotonic()
+            while not self._closed.wait(_IDLE_SECONDS):
+                if min(self.unreachable_seconds, time.monotonic() - began) > self.timeout:
+                    break
+
+    def _keep_connected(self, loop: Callable[[Store, Callable[[], bool]], None], generation: int) -> None:
+        def is_current() -> bool:
+            return generation == self._generation and not self._closed.is_set()
+
+        while is_current():
+            try:
+                loop(self.coordinator.connect(min(self.timeout, 5.0)), is_current)
+            except (OSError, RuntimeError):
+                self._closed.wait(2 * _BEAT_SECONDS)
+
+    def _write(self, store: Store, is_current: Callable[[], bool]) -> None:
+        """Send heartbeats and events. A `TCPStore` does not answer these calls, so they take no round trip."""
+        if self._own_terms:
+            store.set(f"terms {self._own_terms[0]}", self._own_terms[1])
+        beat_at, status = 0.0, None
+        while is_current():
+            if (now := time.monotonic()) - beat_at >= _BEAT_SECONDS or status is not self.status:
+                beat_at, status = now, self.status
+                store.set(f"pulse {self._process}", json.dumps(status | {"time": now}))
+            if self.job is not None and self._process not in self.job.roster:
+                self.post({"kind": "hello", "process": self._process})
+            with suppress(Empty):
+                store.append(_LOG, self._outbox.get(timeout=_BEAT_SECONDS / 2).decode())
+                self._wake.set()
+
+    def _read_log(self, store: Store, is_current: Callable[[], bool]) -> None:
+        log, job, pause = None, Job(), _FIRST_POLL_SECONDS
+        while True:
+            self._wake.clear()
+            # `compare_set` returns the value in one round trip, where `get` takes two and blocks if there is none.
+            is_long = log is not None and log.count(b"\n") > _MAX_LINES
+            began, expected = time.monotonic(), log if log and is_long else _NO_VALUE
+            answer = store.compare_set(_LOG, cast(str, expected), cast(str, job.to_log() if is_long else _NO_VALUE))
+            if not is_current():
+                return
+            self._heard_at = time.monotonic()
+            self.round_trip = min(self.round_trip, self._heard_at - began)
+            if answer != log:
+                log, job, pause = answer, Job.from_log(answer), _FIRST_POLL_SECONDS
+                with self._changed:
+                    self.job = job
+                    self._changed.notify_all()
+            is_woken = self._wake.wait(pause if self.is_busy else _IDLE_SECONDS)
+            pause = _FIRST_POLL_SECONDS if is_woken else min(1.5 * pause, _LAST_POLL_SECONDS)
+
+    def _read_pulses(self, store: Store, is_current: Callable[[], bool]) -> None:
+        present, read_at = set[str](), time.monotonic()
+        while is_current() and not self._closed.wait(_BEAT_SECONDS):
+            if (job := self.job) is None:
+                continue
+            if job.terms and job.terms not in self._terms and store.check([f"terms {job.terms}"]):
+                self._terms = {job.terms: store.get(f"terms {job.terms}").decode(errors="replace")}
+            watched = {*job.roster, *(process for member in job.members for process in job.list_processes(member))}
+            present = {each for each in watched if each in present or store.check([f"pulse {each}"])}
+            names = sorted(present)
+            values = (
+                dict(zip(names, store.multi_get([f"pulse {each}" for each in names]), strict=True)) if names else {}
+            )
+            # A pause of this process or of the store says nothing about the others.
+            elapsed, read_at = min(time.monotonic() - read_at, 0.5 + 3 * self.round_trip), time.monotonic()
+            self.pulses = {each: self._update_pulse(each, values.get(each), elapsed) for each in watched}
+            for process in job.roster if self._process else ():
+                if self.explain_failure(process) and get_site(process) not in job.members:
+                    self.post({"kind": "forget", "process": process})
+
+    def _update_pulse(self, process: str, value: bytes | None, elapsed: float) -> Pulse:
+        pulse = self.pulses.get(process, Pulse())
+        with suppress(ValueError, TypeError, RecursionError):
+            if value is not None and (status := dict(json.loads(value))) != pulse.status:
+                return Pulse(status, pulse.beats + 1)
+        pulse.silence += elapsed
+        if pulse.silence >= _PROBE_SECONDS and self._process and not (pulse.is_probed or pulse.has_exited):
+            pulse.is_probed = True
+            threading.Thread(target=self._probe, args=(pulse,), daemon=True).start()
+        return pulse
+
+    def _probe(self, pulse: Pulse) -> None:
+        """Find out whether a silent process has exited. The port of one that is frozen or cut off does not refuse."""
+        try:
+            host, port = pulse.status["address"]
+            socket.create_connection((str(host), int(port)), 1.0).close()
+        except ConnectionRefusedError:
+            pulse.has_exited = True
+            self.nudge()
+        except (OSError, KeyError, TypeError, ValueError, OverflowError):
+            pass
+        time.sleep(_PROBE_SECONDS)
+        pulse.is_probed = False

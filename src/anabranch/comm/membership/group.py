@@ -1,0 +1,196 @@
+"""Gloo connections between the members of a job, and the transfer of a state to a newcomer over them."""
+
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+from torch._C._distributed_c10d import Store, Work
+
+from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections
+from anabranch.comm.membership.board import Board
+from anabranch.comm.membership.job import Job
+from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect, make_group
+from anabranch.comm.torch.link import GlooLink
+from anabranch.comm.torch.messages import DTYPES
+from anabranch.errors import CommunicationError
+
+T = TypeVar("T")
+
+_MAX_HEADER_BYTES, _PINNED_BYTES, _MAX_CONNECTIONS = 16 << 20, 16 << 20, 64
+
+
+def run_in_background(function: Callable[[], T]) -> Future[T]:
+    """Call `function` in a thread that does not keep the process alive."""
+    future = Future[T]()
+
+    def run() -> None:
+        try:
+            with torch.no_grad():
+                future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True, name="anabranch sites").start()
+    return future
+
+
+def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
+    """Copy the flat `x` to `out`, and return that. Between a GPU and the host it uses a small pinned buffer."""
+    if out.is_cuda == x.is_cuda:
+        return out.copy_(x)
+    buffer = torch.empty(min(len(x), _PINNED_BYTES // x.itemsize) or 1, dtype=x.dtype, device="cpu", pin_memory=True)
+    for target, piece in zip(torch.split(out, len(buffer)), torch.split(x, len(buffer)), strict=True):
+        target.copy_(buffer[: len(piece)].copy_(piece))
+    return out
+
+
+class Connections:
+    """The connections with the ID `name` between the same `lane` of some `members`, of which this is number `rank`.
+
+    Another thread may `close` them at any time, which ends all waits on them with a `RuntimeError`.
+
+    Attributes:
+        active_at: The time at which a transfer last completed.
+    """
+
+    def __init__(self, board: Board, job: Job, name: str, lane: int, rank: int, size: int, address: str) -> None:
+        self.name, self.active_at, self.is_closed = name, time.monotonic(), False
+        self._board, self._lane, self._rank, self._size, self._address = board, lane, rank, size, address
+        self._round_trip = job.round_trip
+        self._count = min(job.connections or choose_connections(job.round_trip, max(2, size)) or 1, _MAX_CONNECTIONS)
+        self._groups: list[Future[ProcessGroup]] = []
+        self._link: GlooLink | None = None
+
+    def open(self, meter: LinkMeter) -> GlooLink:
+        """Return the transport, and connect if this is the first call. Collective."""
+        if self._link is None:
+            # One group with all connections would make them one after the other, in several round trips each.
+            self._groups = [run_in_background(lambda n=n: self._connect(n)) for n in range(self._count)]  # type: ignore[misc]
+            wait(self._groups)
+            for group in self._groups:
+                group.result()
+            self._link = GlooLink(cast(ProcessGroup, self), self._count, self._round_trip, meter)
+        return self._link
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.is_closed = True
+        for group in self._groups:
+            group.add_done_callback(lambda made: made.exception() or disconnect(made.result(), 1))
+
+    def _connect(self, number: int) -> ProcessGroup:
+        store = _LogStore(self._board, self)  # Python must keep it alive while Gloo calls it.
+        rendezvous = Rendezvous(store, self._rank, self._size, self._address, self._board.timeout)
+        group = make_group(rendezvous, f"{self._lane}.{number}", self._rank, self._size, 1)
+        if self.is_closed:
+            disconnect(group, 1)
+        return group
+
+    # The part of a process group that `GlooLink` uses.
+
+    def rank(self) -> int:
+        """Return the number of this member."""
+        return self._rank
+
+    def size(self) -> int:
+        """Return the number of members."""
+        return self._size
+
+    def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> "_WatchedWork":
+        """Start a send on the connection for `tag`."""
+        return _WatchedWork(self, self._groups[tag % self._count].result().send(tensors, to, tag))
+
+    def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> "_WatchedWork":
+        """Start a receive on the connection for `tag`."""
+        return _WatchedWork(self, self._groups[tag % self._count].result().recv(tensors, source, tag))
+
+
+class _WatchedWork:
+    """A transfer without Gloo's timeout. Heartbeats and `active_at` tell a slow peer from a lost one."""
+
+    def __init__(self, connections: Connections, work: Work) -> None:
+        self._connections, self._work = connections, work
+
+    def wait(self) -> None:
+        self._work.wait(GLOO_TIMEOUT)
+        self._connections.active_at = time.monotonic()
+
+
+class _LogStore(Store):
+    """The store through which Gloo exchanges addresses. They travel in the job's log, and a wait can be ended."""
+
+    def __init__(self, board: Board, connections: Connections) -> None:
+        super().__init__()
+        self._board, self._connections, self._own = board, connections, dict[str, str]()
+
+    def set(self, key: str, value: Any) -> None:
+        self._own[key] = (value.encode() if isinstance(value, str) else bytes(value)).hex()
+        self._post_missing({})
+
+    def get(self, key: str) -> bytes:
+        job, name = self._board.job, self._connections.name
+        while key not in (known := (job.addresses.get(name, {}) if job else {})) | self._own:
+            if self._connections.is_closed:
+                raise RuntimeError("The connections were closed.")
+            self._post_missing(known)
+            job = self._board.wait(job)
+        return bytes.fromhex((known | self._own)[key])
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002
+        for key in keys:
+            self.get(key)
+
+    def _post_missing(self, known: Mapping[str, str]) -> None:
+        for key in self._own.keys() - known.keys():
+            self._board.post({"kind": "address", "group": self._connections.name, "key": key, "value": self._own[key]})
+
+
+def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> None:
+    """Send a state from rank 0 of a pair. It has `steps` and named `tensors`."""
+    layout = {name: [DTYPES.index(x.dtype), list(x.shape)] for name, x in tensors.items()}
+    header = torch.frombuffer(bytearray(json.dumps(layout).encode()), dtype=torch.uint8)
+    link.gather_small(torch.tensor([steps, len(header)], device="cpu"))
+    sends = [link.isend(header, 1)]
+    for x in tensors.values():
+        flat = x.detach().reshape(-1).contiguous()
+        if not flat.is_cpu:
+            while len(sends) > 1:  # Only two tensors are on the host at a time.
+                sends.pop(0).wait()
+            flat = copy_in_pieces(torch.empty_like(flat, device="cpu"), flat)
+        sends.append(link.isend(flat, 1))
+    for send in sends:
+        send.wait()
+
+
+def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor]]:
+    """Return the steps and the tensors of `send_state`. Raise an error instead of allocating over `max_bytes`."""
+    steps, length = link.gather_small(torch.zeros(2, dtype=torch.int64, device="cpu"))[0].tolist()
+    if steps < 0 or not 0 < length <= _MAX_HEADER_BYTES:
+        raise _make_refusal(f"a list of {length:,} bytes at step {steps:,}")
+    link.irecv(header := torch.empty(length, dtype=torch.uint8, device="cpu"), 0).wait()
+    try:
+        entries = json.loads(header.numpy().tobytes()).items()
+        layout = {name: (DTYPES[dtype], torch.Size(shape)) for name, (dtype, shape) in entries}
+    except (ValueError, TypeError, IndexError, AttributeError, RecursionError):
+        raise _make_refusal("a damaged list of tensors") from None
+    size = sum(dtype.itemsize * math.prod(max(1, abs(n)) for n in shape) for dtype, shape in layout.values())
+    if size > max_bytes or any(n < 0 for _, shape in layout.values() for n in shape):
+        raise _make_refusal(f"{size:,} bytes, where this model needs at most {max_bytes:,}")
+    tensors = {name: torch.empty(shape, dtype=dtype, device="cpu") for name, (dtype, shape) in layout.items()}
+    for receive in [link.irecv(x.view(-1), 0) for x in tensors.values()]:
+        receive.wait()
+    return steps, tensors
+
+
+def _make_refusal(offer: str) -> CommunicationError:
+    return CommunicationError(
+        f"Another site has offered its state as {offer}. Check that all sites run the same version of Anabranch, and "
+        "that nobody else can reach the coordinator."
+    )

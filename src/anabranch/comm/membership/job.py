@@ -1,0 +1,243 @@
+"""The state of a job across sites, as a function of a log of events. All who read the log reach the same decisions.
+
+A site is one or more processes, its *lanes*, each of which exchanges its shard with the same lane of the other sites.
+A round takes one or more *attempts*. All members arrive, exchange copies of their updates, and vote. The last vote
+commits the round. Any change of the members ends the attempt instead, and the round is tried again:
+
+    event     posted by                      effect
+    arrive    each lane of each member       says at which step it is, and with what weight it contributes
+    vote      each lane, with the mean       commits the round if it is the last vote
+    drop      anybody                        removes sites, or with none only starts another attempt
+    enter     a site with the job's state    adds it
+    admit     the first member               adds a newcomer, to which it then sends the state
+    ready     each lane of that newcomer     lets the next round begin
+    claim     a site with a newer state      replaces the job, as at its start or after the store was lost
+
+An event names the attempt that its sender knew, and is ignored in any other. So it is safe to post one twice.
+"""
+
+import json
+import re
+import secrets
+import zlib
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
+
+SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
+REGULAR, ENDING, CLOSING = range(3)
+"""The phases of a round. Training ends with any number of shortened rounds, and then one that closes the job."""
+
+Event = dict[str, Any]
+
+
+class Position(NamedTuple):
+    """The identity of a replicated state: its job, its number of committed rounds, and a hash of who was in them."""
+
+    origin: int
+    round: int
+    history: int
+
+
+class Arrival(NamedTuple):
+    """What a lane announces in a round. `weight` is 0 if it contributes nothing."""
+
+    step: int
+    phase: int
+    weight: float
+
+
+class Commit(NamedTuple):
+    """A committed round: its attempt, its step, the weight of each member, and why others were dropped, by ID."""
+
+    attempt: str
+    step: int
+    weights: dict[str, float]
+    dropped: dict[str, str]
+
+
+def make_token() -> str:
+    """Return a random identifier."""
+    return secrets.token_hex(6)
+
+
+def get_site(process: str) -> str:
+    """Return the ID of the site to which a process, SITE#LANE, belongs."""
+    return process.rpartition("#")[0]
+
+
+def get_name(member: str) -> str:
+    """Return the name of the site with the ID `member`. Each start of a site has an ID of its own, NAME#TOKEN."""
+    return member.partition("#")[0]
+
+
+@dataclass
+class Job:
+    """The state of a job. Without members, it waits for a claim.
+
+    Attributes:
+        attempt: ID of the current attempt.
+        group: ID of the connections between the members, which a commit keeps.
+        terms: Hash of the settings that all sites must share.
+        position: The state that the members hold.
+        members: IDs of the sites, the oldest first.
+        lanes: Number of processes of each site.
+        round_trip: Longest round trip of a member to the store, in seconds.
+        connections: Number of connections to each peer that a member has asked for, or 0.
+        last: The latest committed round.
+        is_finished: Whether that round has closed the job.
+        failures: Number of attempts in a row that failed although all members were alive.
+        dropped: Why sites were removed since the last commit, by ID.
+        receiver: ID of the member to which the first member is sending the state, or "".
+        transfer: ID of the connections between those two.
+        received: The receiver's processes that have their part of the state.
+        transfer_seconds: Time that transfers have taken since the last commit.
+        arrivals: The announcements in this attempt, by process.
+        votes: The processes that hold the mean of this attempt.
+        addresses: What Gloo needs to connect, by the ID of the connections and a key.
+        roster: The processes that have a heartbeat in the store, members or not.
+    """
+
+    attempt: str = ""
+    group: str = ""
+    terms: str = ""
+    position: Position = Position(0, 0, 0)  # noqa: RUF009
+    members: list[str] = field(default_factory=list)
+    lanes: int = 1
+    round_trip: float = 0.0
+    connections: int = 0
+    last: Commit | None = None
+    is_finished: bool = False
+    failures: int = 0
+    dropped: dict[str, str] = field(default_factory=dict)
+    receiver: str = ""
+    transfer: str = ""
+    received: list[str] = field(default_factory=list)
+    transfer_seconds: float = 0.0
+    arrivals: dict[str, Arrival] = field(default_factory=dict)
+    votes: list[str] = field(default_factory=list)
+    addresses: dict[str, dict[str, str]] = field(default_factory=dict)
+    roster: list[str] = field(default_factory=list)
+
+    @classmethod
+    def from_log(cls, log: bytes) -> "Job":
+        """Return the state after the events in `log`, one per line. Lines that are not events are ignored."""
+        job = cls()
+        for line in log.splitlines():
+            with suppress(ValueError, TypeError, KeyError, IndexError, AttributeError, RecursionError):
+                job = job._apply(json.loads(line))
+        return job
+
+    def to_log(self) -> bytes:
+        """Return a log of one line that leads to this state."""
+        return encode({"kind": "snapshot", "job": asdict(self)})
+
+    def list_processes(self, member: str) -> list[str]:
+        """Return the IDs of the lanes of a site."""
+        return [f"{member}#{lane}" for lane in range(self.lanes)]
+
+    def list_absent(self) -> list[str]:
+        """Return the members of which a lane has not yet arrived in this attempt."""
+        return [member for member in self.members if not self.arrivals.keys() >= set(self.list_processes(member))]
+
+    @property
+    def ready(self) -> list[str]:
+        """The members that hold the state."""
+        return [member for member in self.members if member != self.receiver]
+
+    def _apply(self, event: Event) -> "Job":
+        kind = event["kind"]
+        if kind == "snapshot":
+            return _parse_job(event["job"])
+        if kind in ("hello", "forget"):
+            others = [process for process in self.roster if process != event["process"]]
+            return replace(self, roster=others + [str(event["process"])] * (kind == "hello"))
+        if kind == "address":
+            if event["group"] in (self.group, self.transfer):
+                self.addresses.setdefault(event["group"], {})[str(event["key"])] = str(event["value"])
+            return self
+        if event["attempt"] != self.attempt:
+            return self
+        if kind == "arrive":
+            self.arrivals[str(event["process"])] = _parse_arrival(event["arrival"])
+        elif kind == "vote":
+            self.votes = sorted({*self.votes, str(event["process"])})
+            if not self.list_absent() and self.arrivals.keys() <= set(self.votes):
+                return self._commit()
+        elif kind == "ready" and event["transfer"] == self.transfer:
+            self.received = sorted({*self.received, str(event["process"])})
+            if len(self.received) == self.lanes:
+                seconds = self.transfer_seconds + float(event["seconds"])
+                return replace(self, receiver="", transfer="", transfer_seconds=seconds)
+        elif kind == "claim":
+            claimed = _parse_job(event["job"])
+            return replace(claimed, roster=self.roster)._retry(event)
+        elif kind == "drop":
+            return self._drop({str(member): str(reason) for member, reason in event["sites"].items()})._retry(event)
+        elif kind in ("enter", "admit") and event["site"] not in self.members and len(self.members) < event["limit"]:
+            job = replace(self, members=[*self.members, str(event["site"])])
+            if kind == "admit":
+                job = replace(job, receiver=str(event["site"]), transfer=f"transfer {event['id']}", received=[])
+            return job._retry(event)
+        return self
+
+    def _drop(self, reasons: dict[str, str]) -> "Job":
+        job = self
+        if self.receiver and reasons.keys() & {self.members[0], self.receiver}:
+            reasons = {self.receiver: "its transfer failed"} | reasons
+            job = replace(job, receiver="", transfer="")
+        members = [member for member in self.members if member not in reasons]
+        failures = 0 if reasons else self.failures + 1
+        return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
+
+    def _retry(self, event: Event) -> "Job":
+        """Start another attempt, on new connections. Messages of the old one may still be under way."""
+        return replace(
+            self,
+            attempt=str(event["id"]),
+            group=str(event["id"]),
+            round_trip=max(self.round_trip, float(event.get("round_trip", 0))),
+            connections=max(self.connections, int(event.get("connections", 0))),
+            arrivals={},
+            votes=[],
+            addresses={self.transfer: self.addresses.get(self.transfer, {})},
+        )
+
+    def _commit(self) -> "Job":
+        arrivals = {member: self.arrivals[self.list_processes(member)[0]] for member in self.members}
+        step, phase, *_ = arrivals[self.members[0]]
+        last = Commit(
+            self.attempt, step, {member: arrival.weight for member, arrival in arrivals.items()}, self.dropped
+        )
+        origin, number, history = self.position
+        return replace(
+            self,
+            attempt=f"{self.group}.{number + 1}",
+            position=Position(origin, number + 1, zlib.crc32(json.dumps(last).encode(), history)),
+            members=[] if phase == CLOSING else self.members,
+            last=last,
+            is_finished=phase == CLOSING,
+            failures=0,
+            dropped={},
+            transfer_seconds=0.0,
+            arrivals={},
+            votes=[],
+            addresses={},
+        )
+
+
+def encode(event: Event) -> bytes:
+    """Return `event` as a line of the log."""
+    return json.dumps(event, separators=(",", ":")).encode() + b"\n"
+
+
+def _parse_arrival(values: list[Any]) -> Arrival:
+    step, phase, weight = values
+    return Arrival(int(step), int(phase), float(weight))
+
+
+def _parse_job(fields: dict[str, Any]) -> Job:
+    job = Job(**fields)
+    job.position, job.last = Position(*map(int, job.position)), job.last and Commit(*job.last)
+    job.arrivals = {process: _parse_arrival(list(values)) for process, values in job.arrivals.items()}
+    return job

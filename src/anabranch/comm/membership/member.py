@@ -1,0 +1,280 @@
+"""A site's membership in a job, as training sees it. All methods are collective over the site's processes."""
+
+import hashlib
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+from torch._C._distributed_c10d import PrefixStore
+
+from anabranch.comm.base import Communicator, Op
+from anabranch.comm.membership.group import run_in_background
+from anabranch.comm.membership.job import REGULAR, SITE_NAME, Arrival, Position, get_name
+from anabranch.comm.membership.lane import Committed, Lane, Proposal, Received, SiteSettings
+from anabranch.comm.processes import load_backend, read_join_seconds, sharing_errors
+from anabranch.comm.torch.communicator import TorchCommunicator
+from anabranch.comm.torch.group import Rendezvous
+from anabranch.comm.torch.world import TorchSession
+from anabranch.errors import UsageError, flag
+from anabranch.utils.formatting import escape_unprintable, format_name_list
+from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
+
+T = TypeVar("T")
+Record = dict[str, Any]
+Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
+"""A function that returns the steps and the tensors that a newcomer needs. No round may be under way afterwards."""
+
+_CHECK_SECONDS = 0.1
+_SAY_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
+
+
+class Rejoined(Exception):
+    """The site has been admitted to the job, and its strategy must start again from `steps` and `tensors`."""
+
+    def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
+        super().__init__(f"This site continues from step {steps:,}.")
+        self.steps, self.tensors = steps, tensors
+
+
+class Hooks(NamedTuple):
+    """What a site does while it cannot train: `save` its state, and `check_stop`, which may raise an error."""
+
+    save: Callable[[], None] = lambda: None
+    check_stop: Callable[[], None] = lambda: None
+
+
+class Round:
+    """A round under way in the background."""
+
+    def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
+        self.work, self.proposal, self.future = work, proposal, run_in_background(work)
+
+
+def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
+    """Raise a `UsageError` for an invalid name of a site, `min_replicas` or `deadline`. Each may be None."""
+    if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
+        raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
+    if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
+        raise UsageError(f"{flag('min_replicas')} must be a whole number of at least 1, got {min_replicas!r}.")
+    if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
+        raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
+
+
+def check_fixed_options(min_replicas: int | None, deadline: float | None) -> None:
+    """Raise a `UsageError` unless these options suit a job with a fixed number of sites."""
+    if min_replicas is None:
+        raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
+    if deadline is not None:
+        raise UsageError(f"allreduce cannot leave out a slow site. Remove {flag('deadline')}, or use diloco.")
+
+
+class Membership:
+    """The place of a site in a job.
+
+    Args:
+        settings: How this process takes part.
+        position: The identity of the state that the site starts with.
+        reduce: Function that reduces a CPU tensor over the processes of the site.
+        record: Function that receives each entry of the membership log, in place of `log`.
+
+    Attributes:
+        log: The membership log: an entry for each round of this site, and for each of its admissions.
+        has_left: Whether the site has ended its training while the others go on.
+        waited: Seconds that training has waited for other sites.
+    """
+
+    def __init__(
+        self,
+        settings: SiteSettings,
+        position: Position,
+        reduce: Callable[[Tensor, Op], None],
+        record: Callable[[Record], None] | None = None,
+    ) -> None:
+        self.settings, self.lane = settings, Lane(settings, position)
+        self.name, self.hooks = get_name(settings.site), Hooks()
+        self._members, self.has_left, self.waited = [self.name], False, 0.0
+        self.log: list[Record] = []
+        self._reduce, self._record = reduce, record or self.log.append
+        self._hindered_at: float | None = None
+        self._told = 0  # 1 once the wait is in the log, and 2 once there was a warning
+        self._has_entered = False
+
+    @property
+    def members(self) -> list[str]:
+        """The names of the sites in the job, the oldest first. A sharded site learns of changes at its next round."""
+        job = self.lane.board.job
+        is_current = job and self.settings.lanes == 1 and not self.has_left and self.settings.site in job.ready
+        return [get_name(member) for member in job.ready] if job and is_current else self._members
+
+    def close(self) -> None:
+        """Leave the job. Not collective."""
+        self.lane.close()
+
+    def agree(self, *numbers: int) -> list[int]:
+        """Return the maximum of each number over the processes of the site."""
+        self._reduce(values := torch.tensor(numbers, dtype=torch.int64, device="cpu"), "max")
+        return values.tolist()
+
+    def enter(self, export: Export) -> None:
+        """Return once the site is a member of a job that has enough sites. Raise `Rejoined` if it gets a new state."""
+        began, lane = time.monotonic(), self.lane
+        while True:
+            job = self._await(lane.find_place)
+            if isinstance(job, Received):
+                raise self._accept(job)
+            [missing] = self.agree(self.settings.min_replicas - len(job.ready))
+            self.admit(export)
+            lane.miss_sites(job, max(missing, 0))
+            if missing <= 0:
+                break
+            self._endure(is_hindered=True, may_stop=True, saves=False)
+            lane.check_patience(time.monotonic() - began)
+            lane.board.wait(job, _CHECK_SECONDS)
+        self._hindered_at, self._members = None, list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
+        if not self._has_entered:
+            self._has_entered = True
+            self._say(f"{self.name} is in the job at round {job.position.round:,}, with {self._describe_others()}.")
+
+    def start_round(self, proposal: Proposal) -> Round:
+        """Start a round in the background. Not collective."""
+        return Round((lambda: None) if self.has_left else partial(self.lane.run_round, proposal), proposal)
+
+    def finish_round(self, pending: Round) -> tuple[Any, float]:
+        """Return the result of a round's exchange, and the mean weight of those who took part in it.
+
+        Raises:
+            Rejoined: The round went on without this site, which has since been admitted again.
+        """
+        before, began = self.lane.position, time.monotonic()
+        outcome = self._await(pending.work, pending.future)
+        if isinstance(outcome, Received):
+            raise self._accept(outcome)
+        if self.agree(outcome is None) == [1] or outcome is None:
+            if not self.has_left and self.settings.lane == 0:
+                notice(
+                    f"The other sites did not end their training with {self.name}, so their weights differ from its."
+                )
+            self.has_left, self._members = True, [self.name]
+            return pending.proposal.exchange(None), pending.proposal.arrival.weight
+        job, last = outcome.job, outcome.job.last
+        assert last is not None
+        self.lane.position, members = job.position, [get_name(member) for member in last.weights]
+        dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
+        contributors = [get_name(member) for member, weight in last.weights.items() if weight]
+        for name in sorted(set(members) - set(self._members)):
+            self._say(f"{name} has joined.")
+        for name, reason in dropped.items() if self.settings.lane == 0 else ():
+            notice(escape_unprintable(f"Training continues without the site {name}, because {reason}."))
+        self._members = members
+        if job.is_finished:
+            self.lane.linger(list(last.weights))
+        elif pending.proposal.length:
+            entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": dropped}
+            self._log("round", **entry, parent=before.history, waited=round(time.monotonic() - began, 3))
+        return outcome.result, sum(last.weights.values()) / len(last.weights)
+
+    def admit(self, export: Export) -> None:
+        """Send the state to the sites that wait for it, if this one is the oldest member."""
+        lane, job = self.lane, self.lane.board.job
+        is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(lane.list_waiting(job))
+        if self.has_left or not self._decide(is_wanted)[0]:
+            return
+        began, ended = time.monotonic(), threading.Event()
+        future = run_in_background(partial(lane.serve, *export(), ended))
+        try:
+            while not self._decide(future.done())[0]:
+                wait([future], _CHECK_SECONDS)
+        finally:
+            ended.set()
+        for site in future.result():
+            self._say(f"{get_name(site)} has joined.")
+            self._members = list(dict.fromkeys([*self._members, get_name(site)]))
+        self.waited += time.monotonic() - began
+
+    @contextmanager
+    def connect_fixed(self, export: Export) -> Iterator[Communicator]:
+        """Yield an ordinary communicator of `min_replicas` sites, in the order of their names, which none may leave."""
+        settings, members = self.settings, list[str]()
+        while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
+            self.enter(export)
+            self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda _: None)))
+            members = sorted(self._members)
+        self._members, timeout = members, read_join_seconds()
+        key = hashlib.sha256(f"{self.lane.position} {settings.lane}".encode()).hexdigest()
+        store = PrefixStore(key, settings.coordinator.connect(timeout))
+        comm = TorchCommunicator.connect(
+            Rendezvous(store, members.index(self.name), len(members), self.lane.address, timeout)
+        )
+        with sharing_errors(TorchSession(comm), load_backend("torch")):
+            yield comm
+
+    def _decide(self, *numbers: int) -> list[int]:
+        """Return the numbers of the site's first process."""
+        self._reduce(values := torch.tensor(numbers, device="cpu").long() * (self.settings.lane == 0), "sum")
+        return values.tolist()
+
+    def _await(self, work: Callable[[], T], future: Future[T] | None = None) -> T:
+        """Return the result of `work`, which may be running as `future`, once it has one on all processes."""
+        future, began, lane = future or run_in_background(work), time.monotonic(), self.lane
+        while True:
+            wait([future], _CHECK_SECONDS)
+            if is_done := future.done():
+                future.result()  # An error reaches the other processes as any other does.
+            flags = not is_done, lane.is_outside and not is_done, bool(lane.hindrance) and not is_done
+            is_running, is_outside, is_hindered, may_stop = self.agree(*flags, time.monotonic() - began > _STOP_SECONDS)
+            if not is_running:
+                self.waited += time.monotonic() - began
+                return future.result()
+            if is_done and is_outside:  # Another process has missed the outcome, so the site must do without it.
+                future = run_in_background(work)
+            self._endure(is_hindered=bool(is_hindered), may_stop=bool(may_stop), saves=self._has_entered)
+
+    def _endure(self, *, is_hindered: bool, may_stop: bool, saves: bool) -> None:
+        """Save once and tell the user if the site cannot go on for a while, and look for a request to stop."""
+        if not is_hindered:
+            self._hindered_at = None
+        elif self._hindered_at is None:
+            self._hindered_at, self._told = time.monotonic(), 0
+        seconds = time.monotonic() - (self._hindered_at or time.monotonic())
+        [level] = self._decide((seconds > _SAY_SECONDS) + (seconds > _WARN_SECONDS))
+        if level > self._told:
+            self._told, text = level, f"Waiting for {self.lane.hindrance or 'the other sites'}."
+            if level == 1:
+                self._say(text)
+                if saves:
+                    self.hooks.save()
+            elif self.settings.lane == 0:
+                notice(escape_unprintable(text))
+        if is_hindered or may_stop:
+            self.hooks.check_stop()
+
+    def _accept(self, received: Received) -> Rejoined:
+        job, was_member = received.job, self._has_entered
+        self.lane.position, self._has_entered, self._hindered_at = job.position, True, None
+        self._members = [get_name(member) for member in job.ready]
+        donor = get_name(job.members[0])
+        text = f"{self.name} has joined at step {received.steps:,}, with the state of {donor}."
+        if was_member and self.settings.lane == 0:
+            notice(escape_unprintable(f"A round went on without this site. {text}"))
+        else:
+            self._say(text)
+        self._log("join", step=received.steps, source=donor, seconds=round(received.seconds, 3))
+        return Rejoined(received.steps, received.tensors)
+
+    def _describe_others(self) -> str:
+        return format_name_list([name for name in self._members if name != self.name]) or "no other site"
+
+    def _say(self, text: str) -> None:
+        if self.settings.lane == 0:
+            logger.info(escape_unprintable(text))
+
+    def _log(self, kind: str, **entry: object) -> None:
+        _, number, history = self.lane.position
+        self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})

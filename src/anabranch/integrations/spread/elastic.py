@@ -1,0 +1,158 @@
+"""The arguments of `spread` with which sites start separately, fail and join."""
+
+import os
+import platform
+import re
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch._C._distributed_c10d import PrefixStore
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from anabranch.comm.base import Communicator, Op
+from anabranch.comm.membership.board import Coordinator
+from anabranch.comm.membership.job import Position, make_token
+from anabranch.comm.membership.lane import SiteSettings
+from anabranch.comm.membership.member import Membership, Rejoined, check_fixed_options, check_site_options
+from anabranch.comm.processes import open_session
+from anabranch.comm.tensors import broadcast_text
+from anabranch.comm.torch.communicator import TorchCommunicator
+from anabranch.comm.torch.group import find_store, run_rendezvous
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.connection import find_timeout
+from anabranch.integrations.spread.site import Site
+from anabranch.strategies import Strategy, catalogue
+from anabranch.strategies.sites import Sites, describe_module, describe_strategy, list_buffers
+from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
+
+
+@dataclass(frozen=True)
+class _Lanes:
+    """The processes of a site: this one's number, their count, and a function that reduces a tensor over them."""
+
+    index: int = 0
+    count: int = 1
+    reduce: Callable[[Tensor, Op], None] = lambda *_: None
+
+    def share_text(self, text: str) -> str:
+        """Return the first process's `text`, of at most 256 bytes."""
+        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu") * (self.index == 0)
+        self.reduce(codes, "sum")
+        return bytes(codes.tolist()).decode().strip()
+
+
+@dataclass(frozen=True)
+class ElasticOptions:
+    """The arguments of `spread` of the same names."""
+
+    survive: bool
+    store: object
+    site: str | None
+    min_replicas: int | None
+    deadline: float | None
+    process_group: dist.ProcessGroup | None
+    examples: int | None
+
+    @property
+    def _option(self) -> str:
+        return "survive" if self.survive else "store"
+
+    def check(self, strategy: Strategy, optimizers: Sequence[Optimizer], backend: str, allreduce: str) -> None:
+        """Raise a `UsageError` if these options conflict with each other or with the other arguments of `spread`."""
+        check_site_options(self.site, self.min_replicas, self.deadline)
+        if self.survive and self.store is not None:
+            raise UsageError("Sites that meet at a store always continue without failed ones. Remove survive.")
+        if self.store is None and (self.site is not None or not self.survive):
+            needed = "store" if self.site else "survive=True or store"
+            unused = "site" if self.site else "min_replicas" if self.min_replicas else "deadline"
+            raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
+        describe_strategy(strategy, self._option, may_be_fixed=not self.survive)
+        if catalogue.name_of(strategy) == "allreduce":
+            check_fixed_options(self.min_replicas, self.deadline)
+        elif len(optimizers) > 1:
+            raise UsageError(
+                f"{self._option} works with one optimizer, but got {len(optimizers)}. Use parameter groups."
+            )
+        if backend == "mpi" or allreduce == "native":
+            conflict = "backend='mpi'" if backend == "mpi" else "allreduce='native'"
+            raise UsageError(f"{self._option} connects the sites with Gloo, in rank order. Remove {conflict}.")
+        if self.survive and count_mpi_ranks() > 1 and not count_process_group_ranks():
+            raise UsageError("survive needs torch.distributed. Call init_process_group first, or launch with torchrun.")
+
+    def join(
+        self, module: nn.Module, strategy: Strategy, shards: Site | None, undo: ExitStack
+    ) -> tuple[Communicator, Sites | None]:
+        """Connect to the job at `store`, and return the strategy's communicator and the sites that may change."""
+        coordinator = Coordinator.find(self.store)
+        if shards and self.process_group is not None:
+            raise UsageError("With store, a site consists of the ranks that shard the module. Remove process_group.")
+        lanes = _open_lanes(shards, self.process_group or _find_ddp_group(module), undo)
+        default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
+        name, token = lanes.share_text(self.site or default_name), lanes.share_text(make_token())
+        membership = self._open(module, strategy, lanes, undo, SiteSettings(coordinator, f"{name}#{token}", {}), token)
+        while membership.settings.is_fixed:
+            with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
+                return undo.enter_context(membership.connect_fixed(lambda: (0, {}))), None
+        return TorchCommunicator.single(), self._make_sites(module, membership, undo)
+
+    def found(
+        self,
+        module: nn.Module,
+        strategy: Strategy,
+        shards: Site | None,
+        comm: Communicator,
+        launch: ExitStack,
+        undo: ExitStack,
+    ) -> tuple[Communicator, Sites]:
+        """Like `join`, for the ranks of `comm`, which hold the same module. That is closed by closing `launch`."""
+        if (self.min_replicas or 1) > comm.size:
+            raise UsageError(f"min_replicas is {self.min_replicas}, but there are only {comm.size} ranks. Lower it.")
+        ddp = _find_ddp_group(module)
+        ranks = range(comm.size) if self.process_group is None else dist.get_process_group_ranks(self.process_group)
+        is_inside_site = ddp is not None and len({*dist.get_process_group_ranks(ddp)} & {*ranks}) == 1
+        lanes = _open_lanes(shards, ddp if is_inside_site else None, undo)
+        token = lanes.share_text(broadcast_text(comm, make_token()))
+        founders, rank = [f"{number}#{token}" for number in range(comm.size)], comm.rank
+        address = run_rendezvous(self.process_group).address
+        launch.close()
+        coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))
+        settings = SiteSettings(coordinator, founders[rank], {}, founders=founders, address=address)
+        membership = self._open(module, strategy, lanes, undo, settings, token)
+        return TorchCommunicator.single(), self._make_sites(module, membership, undo)
+
+    def _open(
+        self, module: nn.Module, strategy: Strategy, lanes: _Lanes, undo: ExitStack, base: SiteSettings, token: str
+    ) -> Membership:
+        terms = describe_strategy(strategy, self._option) | {"min_replicas": str(self.min_replicas or 1)}
+        settings = replace(
+            base,
+            terms=terms | describe_module(module, lanes.reduce),
+            min_replicas=self.min_replicas or 1,
+            deadline=self.deadline,
+            is_fixed=catalogue.name_of(strategy) == "allreduce",
+            lane=lanes.index,
+            lanes=lanes.count,
+        )
+        return undo.enter_context(closing(Membership(settings, Position(int(token, 16), 0, 0), lanes.reduce)))
+
+    def _make_sites(self, module: nn.Module, membership: Membership, undo: ExitStack) -> Sites:
+        return Sites(membership, lambda: list_buffers(module), undo, self.examples or 1)
+
+
+def _find_ddp_group(module: nn.Module) -> dist.ProcessGroup | None:
+    return next((part.process_group for part in module.modules() if isinstance(part, DistributedDataParallel)), None)
+
+
+def _open_lanes(shards: Site | None, group: dist.ProcessGroup | None, undo: ExitStack) -> _Lanes:
+    if shards:
+        ranks = shards.mesh.mesh.flatten().tolist()
+        return _Lanes(ranks.index(dist.get_rank()), len(ranks), shards.allreduce)
+    if group is None or group.size() == 1:
+        return _Lanes()
+    comm = undo.enter_context(open_session("torch", group, find_timeout(group).total_seconds()))
+    return _Lanes(comm.rank, comm.size, comm.allreduce)
