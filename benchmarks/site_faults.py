@@ -134,7 +134,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
                 write(
                     {"kind": "weights", "id": entry["id"], "crc": zlib.crc32(weights.numpy()), "at": project(weights)}
                 )
-                if entry["round"] % 3 == 0:
+                if entry["round"] % 3 == 0 or not checkpoint.exists():
                     save(replica, checkpoint)
 
 
@@ -186,9 +186,9 @@ class Controller:
 
     def run(self, faults: int) -> None:
         """Inject the faults, let the job recover, and have it finish."""
-        while sum(self.faults.values()) < faults:
-            if (not self._repairs or self.rng.random() < 0.6) and not self._await_progress():
-                return
+        while self.faults.total() < faults and not self.problems:
+            if not self._repairs or self.rng.random() < 0.6:
+                self._await_progress(everyone=not self.faults)
             self._strike()
             self._wait(lambda: False, self.rng.uniform(0, 0.6))
         if self._await_progress(everyone=True):
@@ -206,7 +206,7 @@ class Controller:
                 steps.add(step)
             return (all if everyone else any)(len(steps) > 2 * EVERY for steps in seen)
 
-        if not self._wait(has_progressed, HANG_SECONDS):
+        if not (self._wait(has_progressed, HANG_SECONDS) or self.problems):
             self.problems.append(f"The job hangs at the steps {self.shared.steps.tolist()}.")
         return not self.problems
 

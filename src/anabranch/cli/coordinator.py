@@ -56,7 +56,8 @@ def main(arguments: Sequence[str]) -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())
     shown = socket.gethostname() if address.is_unspecified else f"[{host}]" if address.version == 6 else host
-    _print(f"Listening on {shown}:{port}. Start each site with: --join {shown}:{port} --site NAME")
+    _print(f"Listening on {shown}:{port}.")
+    _print(f"Start each site with: --join {shown}:{port} --site NAME")
     if address.is_loopback:
         _print("Only this machine can reach that address. For others, use --listen.")
     else:

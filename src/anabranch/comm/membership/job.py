@@ -86,6 +86,7 @@ class Job:
         connections: Number of connections to each peer that a member has asked for, or 0.
         last: The latest committed round.
         is_finished: Whether that round has closed the job.
+        expected: Number of sites that the job had before all of them stopped, until it commits another round.
         failures: Number of attempts in a row that failed although all members were alive.
         dropped: Why sites were removed since the last commit, by ID.
         receiver: ID of the member to which the first member is sending the state, or "".
@@ -108,6 +109,7 @@ class Job:
     connections: int = 0
     last: Commit | None = None
     is_finished: bool = False
+    expected: int = 0
     failures: int = 0
     dropped: dict[str, str] = field(default_factory=dict)
     receiver: str = ""
@@ -171,7 +173,9 @@ class Job:
                 return replace(self, receiver="", transfer="", transfer_seconds=seconds)
         elif kind == "claim":
             claimed = _parse_job(event["job"])
-            return replace(claimed, roster=self.roster)._retry(event)
+            is_abandoned = self.last and not (self.members or self.is_finished) and self.terms == claimed.terms
+            expected = len(self.last.weights) if self.last and is_abandoned else self.expected
+            return replace(claimed, roster=self.roster, expected=expected)._retry(event)
         elif kind == "drop":
             return self._drop({str(member): str(reason) for member, reason in event["sites"].items()})._retry(event)
         elif kind in ("enter", "admit") and event["site"] not in self.members and len(self.members) < event["limit"]:
@@ -217,6 +221,7 @@ class Job:
             members=[] if phase == CLOSING else self.members,
             last=last,
             is_finished=phase == CLOSING,
+            expected=0,
             failures=0,
             dropped={},
             transfer_seconds=0.0,

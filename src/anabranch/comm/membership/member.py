@@ -31,7 +31,7 @@ Record = dict[str, Any]
 Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
 """A function that returns the steps and the tensors that a newcomer needs. No round may be under way afterwards."""
 
-_CHECK_SECONDS = 0.1
+_CHECK_SECONDS, _GRACE_TIMEOUTS = 0.1, 3
 _SAY_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
 
 
@@ -104,7 +104,7 @@ class Membership:
         self._reduce, self._record = reduce, record or self.log.append
         self._hindered_at: float | None = None
         self._told = 0  # 1 once the wait is in the log, and 2 once there was a warning
-        self._has_entered = False
+        self._has_entered, self._began = False, time.monotonic()
 
     @property
     def members(self) -> list[str]:
@@ -129,7 +129,9 @@ class Membership:
             job = self._await(lane.find_place)
             if isinstance(job, Received):
                 raise self._accept(job)
-            [missing] = self.agree(self.settings.min_replicas - len(job.ready))
+            # After all sites have stopped, one that is a little late may hold a newer state than the first.
+            is_early = time.monotonic() - self._began < _GRACE_TIMEOUTS * lane.board.timeout
+            [missing] = self.agree(max(self.settings.min_replicas, job.expected * is_early) - len(job.ready))
             self.admit(export)
             lane.miss_sites(job, max(missing, 0))
             if missing <= 0:
@@ -171,7 +173,11 @@ class Membership:
         for name in sorted(set(members) - set(self._members)):
             self._say(f"{name} has joined.")
         for name, reason in dropped.items() if self.settings.lane == 0 else ():
-            notice(escape_unprintable(f"Training continues without the site {name}, because {reason}."))
+            notice(
+                escape_unprintable(
+                    f"From step {last.step:,}, training continues without the site {name}, because {reason}."
+                )
+            )
         self._members = members
         if job.is_finished:
             self.lane.linger(list(last.weights))
