@@ -115,8 +115,9 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
     optimizer, checkpoint = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.{rank}.safetensors"
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas}
     with anabranch.spread(model, optimizer, spec.strategy, every=EVERY, **options) as replica:
-        if resumes:
-            resume(replica, checkpoint)
+        if resumes and (identity := resume(replica, checkpoint)):
+            is_common = torch.equal(read_weights(model), read_common(replica, model))
+            write({"kind": "resume", "id": identity, "time": time.time(), "is_common": is_common})
         logged = len(replica.membership_log)
         while (step := replica.steps) < shared.limit:
             x, y = make_batch(name, step)
@@ -128,14 +129,21 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
             time.sleep(0.01)
             if len(replica.membership_log) > logged:
                 logged, entry = len(replica.membership_log), replica.membership_log[-1]
-                with replica.synchronized():
-                    weights = model.weight.full_tensor() if spec.shards > 1 else model.weight
-                    weights = weights.detach().clone()
+                weights = read_common(replica, model)
                 write(
                     {"kind": "weights", "id": entry["id"], "crc": zlib.crc32(weights.numpy()), "at": project(weights)}
                 )
                 if entry["round"] % 3 == 0 or not checkpoint.exists():
                     save(replica, checkpoint)
+
+
+def read_weights(model: nn.Linear) -> Tensor:
+    return (model.weight.full_tensor() if isinstance(model.weight, DTensor) else model.weight).detach().clone()
+
+
+def read_common(replica: anabranch.Spread, model: nn.Linear) -> Tensor:
+    with replica.synchronized():
+        return read_weights(model)
 
 
 def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> None:
@@ -159,7 +167,8 @@ def save(replica: anabranch.Spread, path: Path) -> None:
     path.with_suffix(".partial").replace(path)
 
 
-def resume(replica: anabranch.Spread, path: Path) -> None:
+def resume(replica: anabranch.Spread, path: Path) -> int:
+    """Offer the site's checkpoint to the job, and return the ID of the round that the site then holds."""
     saved = safetensors.torch.load_file(path) if path.exists() else {}
     identities = [saved["membership"].tolist() if saved else None]
     if dist.is_initialized():  # A kill may have come between the saves of the shards.
@@ -169,6 +178,7 @@ def resume(replica: anabranch.Spread, path: Path) -> None:
         for name, x in state.items():
             (x.to_local() if isinstance(x, DTensor) else x).copy_(saved[name])
         replica.load_state_dict(state)
+    return int(replica.state_dict()["membership"].flatten()[2])
 
 
 class Controller:
@@ -332,7 +342,7 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
         if entry["kind"] == "weights" and entry["id"] in rounds:
             checksums[entry["id"]].add(entry["crc"])
             projections[entry["id"]] = torch.tensor(entry["at"], dtype=torch.float64)
-        elif entry["kind"] == "join":
+        elif entry["kind"] in ("join", "resume"):
             joins[entry["id"]].append(entry)
     problems = [
         f"The weights differ after round {rounds[key]['round']}." for key in checksums if len(checksums[key]) > 1
@@ -342,7 +352,8 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     weights = make_model().weight.detach().flatten()
     states, worst = {0: ReplayState(0, weights, torch.zeros_like(weights), {})}, 0.0
     for entry in sorted(rounds.values(), key=lambda entry: entry["round"]):  # A job that stops may repeat rounds.
-        joined = {join["site"] for join in joins[entry["parent"]] if join["time"] <= entry["time"]}
+        latest = {start["site"]: start for start in joins[entry["parent"]] if start["time"] <= entry["time"]}
+        joined = {site for site, start in latest.items() if start.get("is_common", True)}
         state = states[entry["id"]] = replay_round(spec, states[entry["parent"]], entry, joined)
         if (logged := projections.get(entry["id"])) is not None:
             worst = max(worst, float((logged.new_tensor(project(state.common)) - logged).norm() / logged.norm()))

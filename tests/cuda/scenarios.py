@@ -1,10 +1,14 @@
 """Programs for ranks on emulated GPUs: `scenarios.py FOLDER NAME ...` saves the results as FOLDER/NAME-RANK.json."""
 
+import os
+import signal
+
+from anabranch.comm.tensors import hash_tensors
+
 import hostcuda  # isort: skip
 
 import gc
 import json
-import os
 import sys
 import warnings
 from contextlib import nullcontext
@@ -266,6 +270,21 @@ def layouts():
         return {"offsets": offsets, "lstm": addresses == [p.data_ptr() for p in model[2].parameters()]}
 
 
+def joining_site():
+    """Run as the site RANK of a job in which site 1 dies in its second round, and site 2 then joins."""
+    store, model = os.environ["COORDINATOR"], nn.Linear(1000, 5000).to("cuda")
+    optimizer, options = torch.optim.SGD(model.parameters(), 0.1), {"every": 2, "compress": "bf16", "min_replicas": 2}
+    with anabranch.spread(model, optimizer, "diloco", store=store, site=str(RANK), **options) as replica:
+        while replica.steps < 6:
+            if RANK == 1 and replica.steps == 3:
+                os.kill(os.getpid(), signal.SIGKILL)
+            optimizer.zero_grad()
+            model(torch.full((2, 1000), 0.01 * (RANK + 1), device="cuda")).square().mean().backward()
+            optimizer.step()
+    rounds = [sorted(entry["contributors"]) for entry in replica.membership_log if entry["kind"] == "round"]
+    return {"rounds": rounds, "hashes": hash_tensors(model.parameters()), "device": model.weight.device.type}
+
+
 def shared_gpu():
     model = nn.Linear(2, 2).to("cuda:0")
     with warnings.catch_warnings(record=True, action="always") as caught:
@@ -274,6 +293,9 @@ def shared_gpu():
 
 
 def main(folder, names):
+    if names == ["joining_site"]:  # It is started on its own.
+        (folder / f"site-{RANK}.json").write_text(json.dumps(joining_site()))
+        return
     torch.cuda.set_device(RANK)
     dist.init_process_group("cpu:gloo,cuda:nccl")
     for name in names:

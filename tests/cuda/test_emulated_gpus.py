@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from site_threads import Coordinator
 
 from anabranch.cli.main import main
 from anabranch.strategies import catalogue
@@ -20,13 +21,17 @@ DTYPES = pytest.mark.parametrize("dtype", ["float32", "bfloat16", "mixed"])
 pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not ENVIRONMENT, reason="run .ci/cuda")]
 
 
-def launch(ranks, script, *arguments):
+def make_environment(**variables):
     paths = os.pathsep.join(map(str, (HERE / "emulator", HERE.parents[1] / "src")))
-    variables = {"LD_PRELOAD": f"{ENVIRONMENT}/libcuda.so.1", "PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
+    emulation = {"LD_PRELOAD": f"{ENVIRONMENT}/libcuda.so.1", "PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
+    return os.environ | emulation | variables
+
+
+def launch(ranks, script, *arguments):
     rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
     command = [f"{ENVIRONMENT}/bin/torchrun", "--nproc-per-node", str(ranks), *rendezvous, HERE / script, *arguments]
     command = ["timeout", "280", *map(str, command)]  # torchrun passes this signal on to its ranks
-    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, env=make_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "kernel was launched and did nothing" not in done.stderr, done.stderr
     return done.stdout
@@ -168,3 +173,18 @@ def test_sharded_command_equals_its_cpu_result(tmp_path):
 def test_doctor_compares_with_ddp_and_fsdp():
     output = " ".join(launch(4, "emulator/emulated_anabranch.py", "doctor", "--width", "256").split())
     assert all(words in output for words in ("NCCL", "equals DDP", "on FSDP2", "MB with DDP", "No problems"))
+
+
+def test_job_on_gpus_loses_a_site_and_gains_one(tmp_path):
+    coordinator = Coordinator()
+
+    def start_site(number):
+        command = ["timeout", "200", f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py", tmp_path, "joining_site"]
+        return subprocess.Popen(command, env=make_environment(RANK=str(number), COORDINATOR=coordinator.address))
+
+    with start_site(0) as stayer:
+        assert start_site(1).wait() != 0
+        assert start_site(2).wait() == stayer.wait() == 0
+    stayed, joined = (json.loads((tmp_path / f"site-{number}.json").read_text()) for number in (0, 2))
+    assert stayed["rounds"] == [["0", "1"], ["0"], ["0", "2"]]
+    assert (joined["hashes"], joined["device"]) == (stayed["hashes"], "cuda")

@@ -317,6 +317,12 @@ def kill_this_rank(comm: Communicator) -> NoReturn:
     raise RankDied
 
 
+def check_can_continue(comm: Communicator, error: Exception) -> None:
+    """Raise `error`, the loss of a rank, unless `comm` works on without that rank. Gloo would report it forever."""
+    if Feature.FAILURES not in comm.provides:
+        raise error
+
+
 def sum_over_shards(comm: Communicator, sums: Tensor) -> Tensor:
     """Add up the partial results `sums` across the ranks that share this model under model parallelism.
 

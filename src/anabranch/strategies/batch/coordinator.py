@@ -7,7 +7,7 @@ from math import inf
 
 import torch
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, check_can_continue
 from anabranch.errors import PeerLost, ReceiveTimeout, flag
 from anabranch.optim.batch import GRADIENT, POINT, Minimizer
 from anabranch.strategies.batch.protocol import (
@@ -353,6 +353,7 @@ class _Coordinator:
     def _remove_failed_workers(self, error: PeerLost) -> None:
         """Remove failed workers and requeue their chunks of the batch. Raise `PeerLost` if a server has failed."""
         check_servers(error, self._plan.servers)
+        check_can_continue(self._comm, error)
         for rank in error.ranks & self._workers:
             self._workers.discard(rank)
             self._scheduler.remove_worker(rank)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, sum_over_shards
+from anabranch.comm.base import Communicator, Request, check_can_continue, sum_over_shards
 from anabranch.errors import PeerLost
 from anabranch.optim.batch import GRADIENT, POINT, LocalVectors, Terms
 from anabranch.strategies.batch.protocol import END, SAVE, BatchPlan, BatchTag, ReportKind, WorkReport
@@ -257,6 +257,7 @@ def run_shard_server(task: Task, comm: Communicator, server_comm: Communicator, 
                 execute_command(comm, endpoint.shard, report)
         except PeerLost as error:
             check_servers(error, plan.servers)
+            check_can_continue(comm, error)
     stop = broadcast_task_outcome(task, server_comm, 0)
     task.save(server_comm)
     if stop:

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, get_untimed
+from anabranch.comm.base import Communicator, Request, check_can_continue, get_untimed
 from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.encoder import Mirror, ReceivedPush
@@ -395,6 +395,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         servers = frozenset(rank for rank in error.ranks if rank < self._shards.owners)
         if servers:
             raise PeerLost(servers) from error
+        check_can_continue(self._comm, error)
         for rank in error.ranks & self._working:
             self._working.discard(rank)
             self._waiting.remove(rank)

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.comm.base import Communicator, Request, RequestGroup, check_can_continue
 from anabranch.comm.compression import Codec, allocate_message, make_codec, prepare_codec
 from anabranch.comm.compression.codec import IdentityCodec
 from anabranch.errors import PeerLost, ReceiveTimeout, UsageError, flag
@@ -272,6 +272,7 @@ class Syncer:
             return True
 
     def _remove_failed_learners(self, error: PeerLost) -> None:
+        check_can_continue(self._comm, error)
         for rank in error.ranks & self.learner_turns.keys():
             del self.learner_turns[rank]
             self._tracker.record_failure(self._workers[rank])

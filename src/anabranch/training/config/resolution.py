@@ -161,6 +161,8 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
     }
     summary = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
     strategy = resolved.parallel.strategy
+    if resolved.parallel.site is not None:
+        return summary and f"hyperparameters for {strategy} across sites: {summary}"
     is_default = workers == 1 and strategy == Config().parallel.strategy
     scope = "" if is_default else f" for {strategy} with {format_count(workers, 'worker')}"
     return summary and f"hyperparameters{scope}: {summary}"

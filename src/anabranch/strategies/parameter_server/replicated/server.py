@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, check_can_continue
 from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.messages import EpochAnswer, Outbox, Tag
@@ -234,6 +234,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
     def _handle_failure(self, error: PeerLost) -> None:
         if isinstance(error, AllCopiesLost):
             raise error
+        check_can_continue(self._comm, error)
         self.remove_failed(error.ranks)
 
     def _get_live_workers(self) -> Collection[int]:

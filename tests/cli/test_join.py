@@ -1,0 +1,142 @@
+"""`anabranch coordinator` and `anabranch train --join`, as separately started processes."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+
+import pytest
+from site_threads import wait_until
+
+from anabranch.cli.main import main
+from anabranch.training.run_directory import RunDirectory
+
+
+class Launcher:
+    def __init__(self, folder, stack):
+        self._folder, self._stack = folder, stack
+
+    def start(self, name, *arguments, processes=1):
+        torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node"]
+        command = [
+            sys.executable,
+            *([*torchrun, str(processes)] if processes > 1 else []),
+            "-m",
+            "anabranch",
+            *arguments,
+        ]
+        with (self._folder / f"{name}.log").open("a") as log:
+            environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+            process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self._folder, env=environment)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.terminate)
+        return process
+
+    def read(self, name):
+        return " ".join((self._folder / f"{name}.log").read_text().split())
+
+    def await_text(self, name, text):
+        with suppress(AssertionError):
+            wait_until(lambda: text in self.read(name), 120)
+        assert text in self.read(name)
+
+    def start_coordinator(self):
+        process = self.start("coordinator", "coordinator", "--listen", "127.0.0.1:0")
+        self.await_text("coordinator", "--site NAME")
+        return process, re.search(r"--join (\S+)", self.read("coordinator"))[1]
+
+
+@pytest.fixture
+def launcher(tmp_path):
+    with ExitStack() as stack:
+        yield Launcher(tmp_path, stack)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("strategy", "processes"), [("streaming-diloco", 1), ("diloco", 2)])
+def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, processes, launcher, tmp_path):
+    _, address = launcher.start_coordinator()
+    options = [
+        "--model",
+        "mlp:64-16-10",
+        "--strategy",
+        strategy,
+        "--every",
+        "8",
+        "--epochs",
+        "20",
+        "--batch-size",
+        "16",
+    ]
+    options += ["--join", address, "--min-replicas", "2", "--checkpoint-seconds", "1000", "--threads", "1"]
+    options += ["--parallelism", "fsdp", "--model-parallel", "2"] * (processes > 1)
+    folders = {name: RunDirectory(tmp_path / name) for name in "ab"}
+    a, b = (launcher.start(n, "train", *options, "--site", n, "--out", n, processes=processes) for n in "ab")
+    wait_until(lambda: len(folders["b"].read_membership()) > 3, 120)
+    for process in list_processes(b):
+        os.kill(process, signal.SIGKILL)
+    launcher.await_text("a", "Waiting for 1 more site beside a.")
+    launcher.await_text("coordinator", "waits for 1 more to join")
+    wait_until(lambda: folders["a"].find_newest_model())
+    committed = folders["a"].read_membership()[-1]
+    a.terminate()
+    assert a.wait(60) != 0
+    assert "Resume with: anabranch train --resume a" in launcher.read("a")
+
+    b.wait(60)
+    sites = [launcher.start(name, "train", "--resume", name, processes=processes) for name in "ab"]
+    assert [site.wait(200) for site in sites] == [0, 0], launcher.read("a") + launcher.read("b")
+    assert len({folder.read_summary()["weights_sha256"] for folder in folders.values()}) == 1
+    assert folders["a"].read_summary()["test_error"] < 0.2
+    rounds = [entry for entry in folders["a"].read_membership() if entry["kind"] == "round"]
+    assert [entry["parent"] for entry in rounds[1:]] == [entry["id"] for entry in rounds[:-1]]  # none was lost
+    assert committed in rounds
+    steps = [line["step"] for line in folders["a"].read_record(steps=True) if line["kind"] == "step"]
+    assert len(set(steps)) == len(steps)
+    assert "between sites sent" in launcher.read("a")
+    launcher.await_text("coordinator", "finished at step")
+    assert main(["report", str(tmp_path / "b")]) == 0
+    assert "This site received the state of a" in folders["b"].report.read_text()
+    assert json.loads(folders["b"].summary.read_text())["tasks"][0]["link"]["waiting"] > 0
+
+
+def list_processes(launcher):
+    """Return the process of a site, or the processes that its torchrun has started."""
+    children = subprocess.run(["pgrep", "-P", str(launcher.pid)], capture_output=True, text=True, check=False).stdout
+    return [*map(int, children.split())] if "torch.distributed.run" in launcher.args else [launcher.pid]
+
+
+@pytest.mark.processes
+def test_coordinator_listens_on_loopback_only(launcher):
+    process, address = launcher.start_coordinator()
+    port = int(address.rpartition(":")[2])
+    socket.create_connection(("127.0.0.1", port)).close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.2", port))
+    assert main(["coordinator", "--listen", address]) == 2
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(30) == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--site a", "--site has no effect without --join"),
+        ("--join 127.0.0.1:1", "Add --site"),
+        ("--join nowhere --site a", "HOST:PORT"),
+        ("--join 127.0.0.1:1 --site 2/2", "K below N"),
+        ("--join 127.0.0.1:1 --site a --workers 3", "use --parallelism fsdp and --model-parallel 3"),
+        ("--join 127.0.0.1:1 --site a --strategy gossip", "cannot lose or gain a site"),
+        ("--join 127.0.0.1:1 --site a --strategy allreduce", "Set --min-replicas"),
+        ("--join 127.0.0.1:1 --site a --strategy diloco --patience 2", "cannot be combined with --patience"),
+        ("--join 127.0.0.1:1 --site a", "Set --every"),
+    ],
+)
+def test_options_that_do_not_suit_a_site_are_rejected(arguments, message, capsys, tmp_path):
+    assert main(["train", "--model", "mlp", "--out", str(tmp_path / "run"), *arguments.split()]) == 2
+    assert message in " ".join(capsys.readouterr().err.split())
+    assert not (tmp_path / "run").exists()

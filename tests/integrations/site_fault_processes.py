@@ -1,0 +1,248 @@
+"""Faults at fixed points of the protocol, in forked processes. `test_site_faults.py` runs this script."""
+
+import json
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+
+import torch
+import torch._dynamo  # imported once, before the forks
+import torch.distributed as dist
+from site_threads import Coordinator, flatten, list_contributors, make_model, take_step, train, wait_until
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import anabranch
+from anabranch.comm.long_link import LongLink
+from anabranch.comm.membership import lane
+from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
+from anabranch.errors import CommunicationError
+
+FOLDER = Path(sys.argv[1])
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+torch.set_num_threads(1)
+
+
+def fork(work, *arguments):
+    if process := os.fork():
+        return process
+    try:
+        (FOLDER / f"{os.getpid()}.json").write_text(json.dumps(work(*arguments)))
+    except BaseException:
+        traceback.print_exc()
+    os._exit(0)
+
+
+def result(process):
+    os.waitpid(process, 0)
+    return json.loads((FOLDER / f"{process}.json").read_text())
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def intercept(owner, name, number, action, applies=lambda *_: True):
+    """Call `action` before that call of a method or function, counted from 1, to which `applies` says yes."""
+    original, calls = getattr(owner, name), []
+
+    def wrapper(*arguments):
+        if applies(*arguments):
+            calls.append(None)
+            if len(calls) == number:
+                action()
+        return original(*arguments)
+
+    setattr(owner, name, wrapper)
+
+
+class Remote:
+    """The address of a coordinator in another process. A process with threads must not fork."""
+
+    def __init__(self):
+        def serve():
+            (FOLDER / "partial").write_text((coordinator := Coordinator()).address)
+            (FOLDER / "partial").replace(FOLDER / "address")
+            while os.getppid() == parent:
+                time.sleep(0.2)
+            return coordinator.port
+
+        parent = os.getpid()
+        (FOLDER / "address").unlink(missing_ok=True)
+        fork(serve)
+        wait_until((FOLDER / "address").exists)
+        self.address = (FOLDER / "address").read_text()
+
+
+def replay(contributors):
+    """Return the weights of DiLoCo after rounds of four steps, each with the sites that its string lists."""
+    model, common = make_model(), flatten(make_model())
+    outer = torch.optim.SGD([common], 0.7, momentum=0.9, nesterov=True)
+    for number, sites in enumerate(contributors):
+        ends = []
+        for site in sites:
+            nn.utils.vector_to_parameters(common.clone(), model.parameters())
+            for step in range(4 * number, 4 * number + 4):
+                take_step(model, torch.optim.SGD(model.parameters(), 0.05), int(site), step)
+            ends.append(flatten(model))
+        common.grad = common - torch.stack(ends).mean(0)
+        outer.step()
+    return common
+
+
+def check(results, allowed):
+    """Check that the results of `train_together` or `run_site` are equal, and are those of the logged rounds."""
+    contributors, weights = results[0]
+    assert contributors in allowed, contributors
+    assert all(other[1] == weights for other in results)
+    torch.testing.assert_close(torch.tensor(weights, dtype=torch.float64), replay(contributors))
+
+
+def train_together(rank, size, shards, fault, strategy="diloco", *, survive=True, wraps=False):
+    """Run one process of a job that one launcher has started, with `shards` processes in each site."""
+    dist.init_process_group("gloo", f"file://{FOLDER}/store-{strategy}-{survive}", rank=rank, world_size=size)
+    model, options = make_model(), {"every": 4, "survive": survive}
+    module = model
+    if shards > 1:
+        mesh = init_device_mesh("cpu", (size // shards, shards), mesh_dim_names=("site", "shard"))
+        options["process_group"] = mesh.get_group("site")
+        module = (
+            DistributedDataParallel(model, process_group=mesh.get_group("shard"))
+            if wraps
+            else fully_shard(model, mesh=mesh["shard"])
+        )
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    with anabranch.spread(module, optimizer, strategy, **options) as replica:
+        fault(rank)
+        while replica.steps < (16 if strategy == "diloco" else 11):
+            take_step(module, optimizer, rank // shards, replica.steps)
+    parameters = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
+    return list_contributors(replica), nn.utils.parameters_to_vector(parameters).tolist()
+
+
+def undisturbed():
+    for strategy in ("averaging", "streaming-diloco", "bmuf", "slowmo"):
+        runs = [
+            [fork(lambda r=r, s=s, t=strategy: train_together(r, 3, 1, lambda _: None, t, survive=s)) for r in range(3)]
+            for s in (False, True)
+        ]
+        weights = [result(process)[1] for run in runs for process in run]
+        assert all(each == weights[0] for each in weights), strategy
+
+
+def kill_in_exchange(size=3, shards=1, **options):
+    def fault(rank):
+        if rank == size - 1:
+            intercept(LongLink, "allreduce", 2, die)
+
+    processes = [fork(lambda rank=rank: train_together(rank, size, shards, fault, **options)) for rank in range(size)]
+    check([result(process) for process in processes[:-shards]], [["012", "01", "01", "01"]])
+
+
+def kill_shard_in_exchange():
+    kill_in_exchange(6, 2)
+
+
+def kill_ddp_rank_in_exchange():
+    kill_in_exchange(6, 2, wraps=True)
+
+
+def kill_before_vote():
+    """The other sites hold a mean with the dead site's update, which they must not apply."""
+
+    def fault(rank):
+        votes = set()
+        if rank == 0:
+            intercept(
+                Board, "post", 1, die, lambda _, e: e["kind"] == "vote" and len(votes.add(e["attempt"]) or votes) > 1
+            )
+
+    processes = [fork(train_together, rank, 3, 1, fault) for rank in range(3)]
+    check([result(process) for process in processes[1:]], [["012", "12", "12", "12"]])
+
+
+def run_site(coordinator, site, prepare=lambda: None, min_replicas=2, **options):
+    prepare()
+    replica = train(coordinator, site, model=make_model(), min_replicas=min_replicas, **options)
+    return list_contributors(replica), replica.weights.tolist()
+
+
+def freeze():
+    """A frozen site is left out. It wakes up in an exchange that the others have given up, and rejoins."""
+    os.environ[HEARTBEAT_SECONDS] = "3"
+    coordinator = Remote()
+
+    def stop():
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    def watch():
+        intercept(lane.Lane, "miss_sites", 1, lambda: os.kill(sleeper, signal.SIGCONT), lambda _, job, n: job.dropped)
+
+    sleeper = fork(run_site, coordinator, 1, lambda: intercept(LongLink, "allreduce", 2, stop))
+    check([result(fork(run_site, coordinator, 0, watch)), result(sleeper)], [["01", "0", "01", "01"]])
+
+
+def kill_in_join():
+    """A site dies, its successor dies while it receives the state, and the third start succeeds."""
+    coordinator = Remote()
+    stayer = fork(run_site, coordinator, 0)
+    os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(LongLink, "allreduce", 2, die)), 0)
+    os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(lane, "receive_state", 1, die)), 0)
+    newcomer = fork(run_site, coordinator, 1)
+    check([result(stayer), result(newcomer)], [["01", "0", "0", "01"], ["01", "0", "01", "01"]])
+
+
+def fixed_sites():
+    """`allreduce` gives the weights of ordinary workers, and ends with an error if a site dies."""
+    generator = torch.Generator().manual_seed(0)
+    data = torch.randn(40, 6, generator=generator), torch.randint(2, (40,), generator=generator)
+    options = {"test": data, "strategy": "allreduce", "max_steps": 11, "batch_size": 5, "optimizer": "adamw"}
+    options |= {"learning_rate": 0.01, "progress": False, "threads": 1, "dtype": "float64"}
+
+    def fit(**more):
+        return flatten(anabranch.fit(make_model(), data, **options, **more).model).tolist()
+
+    address = Remote().address
+    sites = [fork(lambda n=n: fit(join=address, site=f"{n}/2", min_replicas=2)) for n in range(2)]
+    assert result(sites[0]) == result(sites[1]) == result(fork(lambda: fit(workers=2)))
+
+    def loop(coordinator, site, fault):
+        hook = lambda replica: fault and site == 1 and replica.steps == 5 and die()  # noqa: E731
+        try:
+            replica = train(coordinator, site, "allreduce", every=None, before_step=hook)
+        except CommunicationError:
+            return "lost"
+        return replica.rank, replica.weights.tolist()
+
+    coordinator = Remote()
+    first, second = map(result, [fork(loop, coordinator, site, False) for site in range(2)])
+    assert (first[0], second[0], first[1]) == (0, 1, second[1])
+    coordinator = Remote()
+    assert result([fork(loop, coordinator, site, True) for site in range(2)][0]) == "lost"
+
+
+def lost_worker():
+    """On Gloo, the strategies with a server cannot go on without a worker, and say so."""
+
+    def fit(rank, strategy):
+        dist.init_process_group("gloo", f"file://{FOLDER}/{strategy}", rank=rank, world_size=3)
+        model = nn.Linear(64, 10)
+        if rank == 2:
+            intercept(model, "forward", 20, die)
+        try:
+            anabranch.fit(model, "digits", strategy=strategy, epochs=500, progress=False, threads=1)
+        except CommunicationError as error:
+            return type(error).__name__
+        return "finished"
+
+    strategies = ("decoupled-diloco", "downpour", "sandblaster")
+    runs = [[fork(fit, rank, strategy) for rank in range(3)] for strategy in strategies]
+    assert {result(process) for run in runs for process in run[:2]} <= {"PeerLost", "RankFailed"}
+
+
+globals()[sys.argv[2]]()

@@ -1,0 +1,274 @@
+"""Sites that meet at a store, leave and join. They are threads here; `test_site_faults.py` kills real processes."""
+
+import threading
+from contextlib import closing
+
+import pytest
+import torch
+from site_threads import Coordinator, Crash, flatten, list_contributors, make_model, start, take_step, train, wait_until
+from torch import nn
+
+import anabranch
+from anabranch.comm.membership import board
+from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
+from anabranch.comm.processes import JOIN_SECONDS
+from anabranch.errors import CommunicationError, DivergedError, UsageError
+from anabranch.strategies.sites import ELASTIC
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
+
+
+@pytest.fixture
+def coordinator(monkeypatch):
+    monkeypatch.setenv(JOIN_SECONDS, "60")
+    return Coordinator()
+
+
+def at_step(step, action):
+    """Return a hook that calls `action` with the result of `spread` once, before that step."""
+    pending = [action]
+    return lambda replica: pending and replica.steps == step and pending.pop()(replica)
+
+
+def join_hooks(*hooks):
+    return lambda replica: [hook(replica) for hook in hooks]
+
+
+def await_newcomer(replica):
+    lane = replica._sites.membership.lane
+    wait_until(lambda: lane.list_waiting(lane.board.job))
+
+
+def wait_for_job(coordinator):
+    with closing(Board(board.Coordinator.find(coordinator.address))) as watcher:
+        wait_until(lambda: watcher.job and watcher.job.members)
+
+
+def crash(_):
+    raise Crash
+
+
+def finish(*futures):
+    replicas = [future.result(100) for future in futures]
+    for replica in replicas[1:]:
+        assert torch.equal(replica.weights, replicas[0].weights)
+    return replicas
+
+
+@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("strategy", ELASTIC)
+def test_two_sites_of_fit_equal_two_workers_bitwise(strategy, codec, coordinator):
+    generator = torch.Generator().manual_seed(0)
+    data = torch.randn(40, 6, generator=generator), torch.randint(2, (40,), generator=generator)
+    options = {"test": data, "strategy": strategy, "compress": codec, "max_steps": 11, "batch_size": 5}
+    options |= {"every": 4, "optimizer": "adamw", "learning_rate": 0.01}
+    options |= {"progress": False, "threads": 1, "schedule": "cosine", "dtype": "float64"}
+    expected = anabranch.fit(make_model(), data, workers=2, **options).model
+    options |= {"join": coordinator.address, "min_replicas": 2}
+    sites = [start(anabranch.fit, make_model(), data, site=f"{part}/2", **options) for part in range(2)]
+    for site in sites:
+        # Which site averages which chunk depends on who came first, and a codec rounds the others' values.
+        tolerance = 1e-3 if codec != "none" else 0
+        torch.testing.assert_close(flatten(site.result(100).model), flatten(expected), rtol=0, atol=tolerance)
+    assert torch.equal(*(flatten(site.result().model) for site in sites))
+
+
+@pytest.mark.parametrize("strategy", [*ELASTIC, "diloco --compress int8", "averaging --compress topk:0.3"])
+def test_job_waits_below_min_replicas_and_goes_on_with_a_newcomer(strategy, coordinator):
+    stayer = start(train, coordinator, 0, strategy, steps=22)
+    with pytest.raises(Crash):
+        train(coordinator, 1, strategy, before_step=at_step(9, crash))
+    stayer, newcomer = finish(stayer, start(train, coordinator, 2, strategy, steps=22))
+    assert 9 <= newcomer.first <= 12
+    assert list(dict.fromkeys(list_contributors(stayer))) == ["01", "0", "02"]
+    assert list_contributors(stayer).count("0") <= (2 if "streaming" in strategy else 1)
+
+
+@pytest.mark.parametrize("sites", [1, 3, 16])
+def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch):
+    monkeypatch.setenv(HEARTBEAT_SECONDS, "60")  # The threads share one interpreter.
+    replicas = finish(*(start(train, coordinator, site, steps=5, min_replicas=sites) for site in range(sites)))
+    assert sorted(replica.rank for replica in replicas) == list(range(sites))
+    assert {len(entry["contributors"]) for entry in replicas[0].membership_log if "contributors" in entry} == {sites}
+
+
+def test_sites_are_weighted_by_their_examples(coordinator):
+    options = {"steps": 4, "weight_by_examples": True}
+    sites = [
+        start(train, coordinator, n, "averaging", model=make_model(), examples=1 + 2 * n, **options) for n in (0, 1)
+    ]
+    models = [make_model(), make_model()]
+    for site, model in enumerate(models):
+        for step in range(4):
+            take_step(model, torch.optim.SGD(model.parameters(), 0.05), site, step)
+    torch.testing.assert_close(finish(*sites)[0].weights, (flatten(models[0]) + 3 * flatten(models[1])) / 4)
+
+
+def test_all_sites_end_with_the_same_buffers(coordinator):
+    models = [nn.Sequential(make_model(), nn.BatchNorm1d(2).double()) for _ in range(2)]
+    finish(*(start(train, coordinator, site, model=model) for site, model in enumerate(models)))
+    assert models[0][1].running_mean.any()
+    torch.testing.assert_close(*(model.state_dict() for model in models), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("difference", "message"),
+    [
+        ({"every": 5}, "every is 5 here, but 4 in the job"),
+        ({"strategy": "slowmo"}, "the strategy is slowmo here, but diloco in the job"),
+        ({"model": make_model(width=9)}, r"0.weight is float64 \[9, 6\] here, but float64 \[8, 6\] in the job"),
+        ({"site": 1}, "a running site has the same name"),
+    ],
+)
+def test_site_that_does_not_fit_is_refused_and_disturbs_nobody(difference, message, coordinator):
+    is_running, is_refused = threading.Event(), threading.Event()
+    hook = at_step(5, lambda _: (is_running.set(), is_refused.wait(60)))
+    sites = [start(train, coordinator, site, before_step=hook if site else None) for site in range(2)]
+    is_running.wait(60)
+    options = {"site": 2} | difference
+    with pytest.raises(UsageError, match=message):
+        train(coordinator, **options)
+    is_refused.set()
+    assert list_contributors(finish(*sites)[0]) == ["01"] * 4
+
+
+def spoil(replica):
+    replica.model[0].bias.data.fill_(torch.nan)
+
+
+def test_update_that_is_not_finite_is_left_out_of_its_round(coordinator):
+    replicas = finish(start(train, coordinator, 0), start(train, coordinator, 1, before_step=at_step(5, spoil)))
+    assert list_contributors(replicas[0]) == ["01", "0", "01", "01"]
+    assert replicas[0].weights.isfinite().all()
+
+
+def test_job_without_a_finite_update_diverges(coordinator):
+    with pytest.raises(DivergedError, match="all sites"):
+        train(coordinator, 0, min_replicas=1, before_step=spoil)
+
+
+def test_slow_site_is_left_out_after_the_deadline_and_rejoins(coordinator):
+    is_late = threading.Event()
+    lead = at_step(17, lambda replica: (is_late.set(), await_newcomer(replica)))
+    options = {"min_replicas": 1, "steps": 28, "deadline": 2}
+    first = start(train, coordinator, 0, before_step=join_hooks(at_step(0, await_newcomer), lead), **options)
+    wait_for_job(coordinator)
+    slow = start(train, coordinator, 1, before_step=at_step(9, lambda _: is_late.wait(60)), **options)
+    first, slow = finish(first, slow)
+    assert list_contributors(first) == ["0", "01", "0", "0", "0", "01", "01"]
+    assert [entry["dropped"] for entry in first.membership_log][2] == {"1": "it missed the deadline"}
+    assert [entry["step"] for entry in slow.membership_log if entry["kind"] == "join"] == [4, 20]
+
+
+def test_coordinator_can_be_restarted_without_losing_a_round(coordinator):
+    def restart(_):
+        coordinator.stop()
+        threading.Timer(0.5, coordinator.start).start()
+
+    undisturbed = finish(*(start(train, coordinator, n, model=make_model()) for n in (0, 1)))
+    hooks = [at_step(7, restart), None]
+    replicas = finish(*(start(train, coordinator, n, model=make_model(), before_step=hooks[n]) for n in (0, 1)))
+    assert torch.equal(replicas[0].weights, undisturbed[0].weights)
+
+
+@pytest.mark.parametrize("strategy", ["diloco", "streaming-diloco --compress none"])
+@pytest.mark.parametrize("saved_at", [(10, 10), (5, 12), (12, None)])
+def test_sites_resume_from_the_newest_state(strategy, saved_at, coordinator):
+    states = {}
+
+    def make_hook(site):
+        return at_step(saved_at[site], lambda replica: states.update({site: replica.state_dict()}))
+
+    expected = finish(*(start(train, coordinator, n, strategy, before_step=make_hook(n)) for n in (0, 1)))[0]
+    second = Coordinator()
+    replicas = finish(*(start(train, second, n, strategy, state=states.get(n)) for n in (0, 1)))
+    newest = max(step or 0 for step in saved_at)
+    assert max(replica.first for replica in replicas) >= newest
+    assert min(entry["step"] for replica in replicas for entry in replica.membership_log if entry["round"]) >= newest
+    assert saved_at != (10, 10) or torch.equal(replicas[0].weights, expected.weights)
+
+
+def test_site_that_ends_early_leaves_the_others_training(coordinator):
+    first = start(train, coordinator, 0, before_step=at_step(0, await_newcomer), min_replicas=1)
+    wait_for_job(coordinator)
+    assert train(coordinator, 1, steps=10, min_replicas=1).size == 1
+    assert list_contributors(first.result(100)) == ["0", "01", "0", "0"]
+
+
+def test_wait_for_missing_sites_ends_with_an_error(coordinator, monkeypatch):
+    monkeypatch.setenv(JOIN_SECONDS, "1")
+    with pytest.raises(CommunicationError, match=f"for 1 more site beside 0.*{JOIN_SECONDS}"):
+        train(coordinator, 0)
+    coordinator.stop()
+    with pytest.raises(UsageError, match="has not answered"):
+        train(coordinator, 0)
+
+
+def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
+    load = at_step(2, lambda replica: replica.model.load_state_dict(make_model(5).state_dict()))
+    with pytest.raises(UsageError, match="Load them before calling spread"):
+        train(coordinator, 0, min_replicas=1, before_step=load)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "options", "message"),
+    [
+        ("gossip", {"survive": True}, "cannot lose or gain a site"),
+        ("allreduce", {"survive": True}, "cannot lose or gain a site"),
+        ("allreduce", {"store": "127.0.0.1:1"}, "Set min_replicas"),
+        ("averaging", {"survive": True, "steps_per_epoch": 4}, "Set every"),
+        ("diloco --compress powersgd:2", {"survive": True}, "another codec"),
+        ("diloco", {"survive": True, "store": "127.0.0.1:1"}, "Remove survive"),
+        ("diloco", {"deadline": 5}, "deadline has no effect"),
+        ("diloco", {"survive": True, "site": "a"}, "site has no effect"),
+        ("diloco", {"store": "127.0.0.1:1", "site": "a b"}, "letters, digits"),
+        ("diloco", {"store": "127.0.0.1:1", "min_replicas": 0}, "at least 1"),
+        ("diloco", {"store": "127.0.0.1:1", "backend": "mpi"}, "Remove backend"),
+    ],
+)
+def test_conflicting_options_are_rejected_before_connecting(strategy, options, message):
+    model = make_model()
+    with pytest.raises(UsageError, match=message):
+        anabranch.spread(model, torch.optim.SGD(model.parameters()), strategy, **options)
+
+
+def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    from anabranch.integrations.transformers import SpreadCallback
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.net, self.seen = make_model(), []
+
+        def forward(self, x, number=None):
+            self.seen += [] if number is None else number.tolist()
+            return self.net(x) if number is None else {"loss": self.net(x).square().mean()}
+
+    class Rates(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, _args, state, _control, optimizer, **_):
+            rates[state.global_step] = optimizer.param_groups[0]["lr"]
+
+    model, rates = Model(), {}
+    data = [{"x": torch.full((6,), number / 5, dtype=torch.float64), "number": number} for number in range(5)]
+    settings = {"per_device_train_batch_size": 1, "max_steps": 20, "learning_rate": 0.02, "save_steps": 6}
+    settings |= {"use_cpu": True, "report_to": [], "disable_tqdm": True, "train_sampling_strategy": "sequential"}
+    callbacks = [SpreadCallback("diloco", every=4, store=coordinator.address, site="trainer"), Rates()]
+    arguments = transformers.TrainingArguments(str(tmp_path), **settings)
+    trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks)
+    first = start(
+        train, coordinator, 0, steps=20, model=Model(), min_replicas=1, before_step=at_step(9, await_newcomer)
+    )
+    wait_for_job(coordinator)
+    trainer.train()
+    assert model.seen == [step % 5 for step in range(12, 20)]
+    assert rates == pytest.approx({step: 0.02 * (1 - step / 20) for step in range(12, 20)})
+    assert torch.equal(flatten(model), first.result(100).weights)
+
+    model.seen, callbacks[0] = [], SpreadCallback("diloco", every=4, store=(second := Coordinator()).address)
+    transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train(
+        str(tmp_path / "checkpoint-18")
+    )
+    assert model.seen == [3, 4]
+    assert [entry["round"] for entry in callbacks[0].replica.membership_log] == [5]
+    second.stop()
