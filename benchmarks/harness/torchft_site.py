@@ -58,6 +58,7 @@ def join_torchft(
         store_port=store.port,
         lighthouse_addr=lighthouse,
         replica_id=name,
+        hostname=socket.gethostname(),
     )
     outer = torch.optim.SGD(model.parameters(), 0.7, momentum=0.9, nesterov=True)
     try:

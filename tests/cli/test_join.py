@@ -62,13 +62,13 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     _, address = launcher.start_coordinator()
     options = [
         "--model",
-        "mlp:64-16-10",
+        "mlp:64-200-10",
         "--strategy",
         strategy,
         "--every",
         "8",
         "--epochs",
-        "20",
+        str(12 // processes**2),
         "--batch-size",
         "16",
     ]

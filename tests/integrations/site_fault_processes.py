@@ -223,7 +223,8 @@ def fixed_sites():
     first, second = map(result, [fork(loop, coordinator, site, False) for site in range(2)])
     assert (first[0], second[0], first[1]) == (0, 1, second[1])
     coordinator = Remote()
-    assert result([fork(loop, coordinator, site, True) for site in range(2)][0]) == "lost"
+    fork(loop, coordinator, 1, True)
+    assert result(fork(loop, coordinator, 0, True)) == "lost"
 
 
 def lost_worker():

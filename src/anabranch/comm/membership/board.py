@@ -27,7 +27,8 @@ HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
 _DEFAULT_HEARTBEAT_SECONDS = 10.0
 _PREFIX, _LOG, _NO_VALUE = "anabranch sites 1", "log", b"?"  # The number is the version of the protocol.
 _BEAT_SECONDS, _IDLE_SECONDS, _FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.1, 0.5, 0.001, 0.02
-_PROBE_SECONDS = 0.3  # of silence, after which a process's port is tried
+_PROBE_SECONDS = 0.5  # between two tries of a port
+_REFUSED_SECONDS = 1.0  # of silence, after which a port counts that has always refused, as behind a firewall
 _REPOST_SECONDS = 2.0  # An event can be lost with a connection.
 _INCIDENTAL = ("id", "round_trip", "seconds")  # Events that differ only in these are the same.
 _MAX_LINES = 8  # A longer log is replaced by its result.
@@ -86,14 +87,15 @@ class Pulse:
         status: The content of the last heartbeat.
         beats: Number of different heartbeats seen.
         silence: Seconds since then, without the time in which the store did not answer.
-        has_exited: Whether its port has refused a connection since then.
+        has_exited: Whether its port has been closed.
+        is_watched: Whether a thread watches that port.
     """
 
     status: dict[str, Any] = field(default_factory=dict)
     beats: int = 0
     silence: float = 0.0
     has_exited: bool = False
-    is_probed: bool = False
+    is_watched: bool = False
 
 
 class Board:
@@ -125,7 +127,7 @@ class Board:
     def listen(self, address: str) -> None:
         """Open a port that carries no data. The system closes it with this process, which others notice at once."""
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        self._listener = socket.create_server((address, 0), family=family)
+        self._listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
         self.status = self.status | {"address": self._listener.getsockname()[:2]}
 
     def close(self) -> None:
@@ -253,30 +255,52 @@ class Board:
             # A pause of this process or of the store says nothing about the others.
             elapsed, read_at = min(time.monotonic() - read_at, 0.5 + 3 * self.round_trip), time.monotonic()
             self.pulses = {each: self._update_pulse(each, values.get(each), elapsed) for each in watched}
+            self._watch_ports()
             for process in job.roster if self._process else ():
                 if self.explain_failure(process) and get_site(process) not in job.members:
                     self.post({"kind": "forget", "process": process})
 
     def _update_pulse(self, process: str, value: bytes | None, elapsed: float) -> Pulse:
         pulse = self.pulses.get(process, Pulse())
+        status = pulse.status
         with suppress(ValueError, TypeError, RecursionError):
-            if value is not None and (status := dict(json.loads(value))) != pulse.status:
-                return Pulse(status, pulse.beats + 1)
-        pulse.silence += elapsed
-        if pulse.silence >= _PROBE_SECONDS and self._process and not (pulse.is_probed or pulse.has_exited):
-            pulse.is_probed = True
-            threading.Thread(target=self._probe, args=(pulse,), daemon=True).start()
+            status = status if value is None else dict(json.loads(value))
+        if status == pulse.status:
+            pulse.silence += elapsed
+        else:
+            pulse.status, pulse.beats, pulse.silence = status, pulse.beats + 1, 0.0
         return pulse
 
-    def _probe(self, pulse: Pulse) -> None:
-        """Find out whether a silent process has exited. The port of one that is frozen or cut off does not refuse."""
-        try:
-            host, port = pulse.status["address"]
-            socket.create_connection((str(host), int(port)), 1.0).close()
-        except ConnectionRefusedError:
-            pulse.has_exited = True
-            self.nudge()
-        except (OSError, KeyError, TypeError, ValueError, OverflowError):
-            pass
-        time.sleep(_PROBE_SECONDS)
-        pulse.is_probed = False
+    def _watch_ports(self) -> None:
+        lane = self._process.rpartition("#")[2]
+        for process, pulse in self.pulses.items():
+            if process != self._process and process.endswith(f"#{lane}") and pulse.status and not pulse.is_watched:
+                pulse.is_watched = True
+                threading.Thread(target=self._watch_port, args=(process, pulse), daemon=True).start()
+
+    def _watch_port(self, process: str, pulse: Pulse) -> None:
+        """Hold a connection to the port of a process, to learn at once when it exits.
+
+        A process that is frozen or cut off keeps its port, and only its silence tells.
+        """
+        has_answered = False
+        while not self._closed.is_set() and self.pulses.get(process) is pulse:
+            try:
+                host, port = pulse.status["address"]
+                with socket.create_connection((str(host), int(port)), 1.0) as connection:
+                    has_answered = True
+                    connection.settimeout(_BEAT_SECONDS)
+                    while not self._closed.is_set() and process in self.pulses:
+                        with suppress(TimeoutError):
+                            if not connection.recv(1):
+                                break
+            except ConnectionResetError:
+                continue
+            except ConnectionRefusedError:
+                pulse.has_exited = has_answered or pulse.silence > _REFUSED_SECONDS
+                self.nudge()
+                if has_answered:
+                    return
+            except (OSError, KeyError, TypeError, ValueError, OverflowError):
+                pass
+            self._closed.wait(_PROBE_SECONDS)

@@ -167,7 +167,7 @@ class Lane:
         while time.monotonic() < deadline and board.unreachable_seconds < 1 + 3 * board.round_trip and board.job:
             processes = [process for member in members for process in board.job.list_processes(member)]
             pulses = [board.pulses[process] for process in processes if process in board.pulses]
-            if all(pulse.status.get("finished") or pulse.has_exited for pulse in pulses):
+            if all(pulse.status.get("finished") or pulse.has_exited or pulse.silence > 2 for pulse in pulses):
                 return
             time.sleep(0.02)
 
