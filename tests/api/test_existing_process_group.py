@@ -35,7 +35,7 @@ def test_training_in_an_existing_process_group_gives_the_same_results_on_every_r
     ("strategy", "options", "message"),
     [
         ("downpour", {}, "does not support this strategy.* Use anabranch.fit"),
-        ("allreduce", {"overlap": True}, "but not their options 'balance', 'overlap'"),
+        ("allreduce", {"overlap": True, "compress": "int8"}, "'overlap' other than for allreduce without a codec"),
         ("averaging", {}, "Pass steps_per_epoch, or .* every"),
         ("post-local", {}, "Pass both local_after"),
         ("diloco", {"evry": 3}, "has no option evry"),

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import Annotated
 
 import tyro
-from torch.distributed import TCPStore
+from torch._C._distributed_c10d import TCPStore
 
 from anabranch.comm.membership.board import Board, Coordinator, Pulse
 from anabranch.comm.membership.job import Job, get_name, get_site

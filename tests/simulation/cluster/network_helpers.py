@@ -11,7 +11,10 @@ BETWEEN = Link(latency=4.0, bandwidth=8.0)
 
 
 def network(shared_card: bool = True, allreduce: Allreduce = "ordered", call: float = 0.0) -> Network:
-    return Network(INSIDE, BETWEEN, shared_card, allreduce, add_bandwidth=64.0, interface_latency=call)
+    """Return a network with round numbers. Its latency of seconds stands for a short link."""
+    return Network(
+        INSIDE, BETWEEN, shared_card, allreduce, add_bandwidth=64.0, interface_latency=call, long_links=False
+    )
 
 
 def cluster(net: Network, *measured: Measured) -> Cluster:

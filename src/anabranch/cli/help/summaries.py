@@ -4,25 +4,24 @@ A summary has at most 24 lines of 80 columns. `--help` repeats its usage line an
 """
 
 OVERVIEW = """\
-Plan, compare and run distributed training of PyTorch models, on a simulated
-cluster, on MPI or on torch.distributed.
+Plan, compare and run distributed training of PyTorch models.
 
-  anabranch plan        predict time and memory of a large model on a cluster
-  anabranch compare     find the best strategy for your model and cluster
-  anabranch train       train a model in one process or on several workers
-  anabranch coordinator host a job whose sites start separately, and watch it
+  anabranch plan          predict time and memory of a large model on a cluster
+  anabranch compare       find the best strategy for your model and cluster
+  anabranch train         train a model in one process or on several workers
+  anabranch coordinator   host a job whose sites start separately, and watch it
 
-  anabranch predict     predict classes or values for new data
-  anabranch evaluate    evaluate a trained model on its test set or other data
-  anabranch sample      generate images (DBN) or text (language model)
-  anabranch export      export a trained model for plain PyTorch or as ONNX
-  anabranch runs        list runs; --clean deletes unneeded checkpoints
-  anabranch report      write an HTML report for one or more runs
-  anabranch simulate    measure scaling on 1, 2, 4, … simulated workers
-  anabranch split       estimate the speed-up from model parallelism
-  anabranch reproduce   reproduce a paper's tables and figures
-  anabranch calibrate   measure this machine and write a cluster file
-  anabranch doctor      check the installation and suggest fixes
+  anabranch predict       predict classes or values for new data
+  anabranch evaluate      evaluate a trained model on its test set or other data
+  anabranch sample        generate images (DBN) or text (language model)
+  anabranch export        export a trained model for plain PyTorch or as ONNX
+  anabranch runs          list runs; --clean deletes unneeded checkpoints
+  anabranch report        write an HTML report for one or more runs
+  anabranch simulate      measure scaling on 1, 2, 4, … simulated workers
+  anabranch split         estimate the speed-up from model parallelism
+  anabranch reproduce     reproduce a paper's tables and figures
+  anabranch calibrate     measure this machine and write a cluster file
+  anabranch doctor        check the installation and suggest fixes
 
 Examples:
   anabranch plan --model 1B --tokens 20B --cluster h100 --gpus 64

@@ -47,6 +47,7 @@ ADVANCED = {
     "run": "preset test-each-epoch",
 }
 SPECIAL = {
+    "sites": ("Sites that start separately, and may fail and join", "join site min-replicas deadline"),
     "model-parallel": ("Model parallelism", "model-parallel parallelism microbatches recompute cluster"),
     "parameter-server": ("Parameter server of asynchronous strategies", "server shards copies reassign"),
 }
@@ -103,6 +104,7 @@ OVERVIEWS = {
         ("Training", "data target model epochs max-steps batch-size learning-rate backend", True),
     ],
 }
+_NO_SITE = dict.fromkeys(("join", "site", "min-replicas", "deadline"))
 # The options that mean something else than in `train`. None hides one that the command rejects.
 _CHANGED: dict[str, dict[str, tuple[str, str] | None]] = {
     "simulate": {
@@ -110,6 +112,7 @@ _CHANGED: dict[str, dict[str, tuple[str, str] | None]] = {
         "out": ("DIR", "Directory for the results. Default: runs/DATA-MODEL-DATE."),
         "resume": None,
         "backend": None,
+        **_NO_SITE,
     },
     "compare": {
         "out": ("DIR", "Directory for the results. Default: comparison."),
@@ -117,6 +120,7 @@ _CHANGED: dict[str, dict[str, tuple[str, str] | None]] = {
         "resume": None,
         "patience": None,
         "keep": None,
+        **_NO_SITE,
     },
 }
 

@@ -76,7 +76,7 @@ class Coordinator:
             socket.create_connection((self.host, self.port), timeout).close()
         if self.store is None or isinstance(self.store, TCPStore):
             return PrefixStore(_PREFIX, TCPStore(self.host, self.port, timeout=timedelta(seconds=timeout)))
-        return PrefixStore(_PREFIX, self.store.clone())
+        return PrefixStore(_PREFIX, cast(Any, self.store).clone())
 
 
 @dataclass
@@ -216,7 +216,7 @@ class Board:
             if self.job is not None and self._process not in self.job.roster:
                 self.post({"kind": "hello", "process": self._process})
             with suppress(Empty):
-                store.append(_LOG, self._outbox.get(timeout=_BEAT_SECONDS / 2).decode())
+                cast(Any, store).append(_LOG, self._outbox.get(timeout=_BEAT_SECONDS / 2).decode())
                 self._wake.set()
 
     def _read_log(self, store: Store, is_current: Callable[[], bool]) -> None:

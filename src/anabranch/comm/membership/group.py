@@ -83,7 +83,7 @@ class Connections:
         """Close the connections."""
         self.is_closed = True
         for group in self._groups:
-            group.add_done_callback(lambda made: made.exception() or disconnect(made.result(), 1))
+            group.add_done_callback(lambda made: None if made.exception() else disconnect(made.result(), 1))
 
     def _connect(self, number: int) -> ProcessGroup:
         store = _LogStore(self._board, self)  # Python must keep it alive while Gloo calls it.

@@ -489,7 +489,8 @@ class Lane:
             self.board.is_busy = True
         if transfer.has_result and self._site in job.ready and job.position == admitted.position:
             self._known, self._failed_receives = job, 0
-            return Received(job, *transfer.future.result(), time.monotonic() - began)
+            steps, tensors = transfer.future.result()
+            return Received(job, steps, tensors, time.monotonic() - began)
         self._failed_receives += bool(problem or transfer.failed_at) and admitted.members[0] in job.members
         if self._failed_receives > _MAX_FAILURES:
             raise CommunicationError(

@@ -4,11 +4,10 @@ from dataclasses import replace
 
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.options import CompareArguments
-from anabranch.planning.table import format_bit_rate
 from anabranch.simulation.cluster import Cluster, Placement
 from anabranch.simulation.cluster.customize import get_outermost_link
 from anabranch.utils.fields import DefaultInt
-from anabranch.utils.formatting import format_count, format_duration
+from anabranch.utils.formatting import format_bit_rate, format_count, format_duration
 
 
 def with_worker_per_site(options: CompareArguments) -> CompareArguments:

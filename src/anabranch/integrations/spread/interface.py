@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import ProcessGroup, Store
+from torch._C._distributed_c10d import Store
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator, LinkUsage, get_link_usage
