@@ -13,7 +13,7 @@ from anabranch.comm.membership import board
 from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
-from anabranch.strategies.sites import ELASTIC
+from anabranch.strategies.site_terms import ELASTIC
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 

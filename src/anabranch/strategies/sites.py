@@ -7,16 +7,14 @@ tensors that a member's strategy has declared as replicated.
 
 import re
 import threading
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import fields
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Op
+from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.membership.group import copy_in_pieces
@@ -25,56 +23,17 @@ from anabranch.comm.membership.lane import Proposal
 from anabranch.comm.membership.member import Membership, Rejoined, Round
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import hash_tensors
-from anabranch.errors import DivergedError, UsageError, flag
+from anabranch.errors import DivergedError
 from anabranch.models.flat import to_local
 from anabranch.objectives.base import is_all_finite
-from anabranch.strategies import catalogue
 from anabranch.strategies.evaluation_weights import swap_weights
 from anabranch.strategies.monitor import TaskState
 from anabranch.strategies.task_state import MEMBERSHIP
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name
-
-ELASTIC = ("averaging", "diloco", "streaming-diloco", "bmuf", "slowmo")
-"""The strategies whose sites may fail and join."""
 
 _COMMON, _BUFFER = re.compile(r"common(\.\d+)?"), "buffer."
 _SAMPLES, _MAX_NOT_FINITE = 64, 3
 _MAX_STATE_SIZES, _SLACK_BYTES = 8, 1 << 20  # The largest state is the weights and a user's outer optimizer.
-
-
-def describe_strategy(strategy: Any, option: str, *, may_be_fixed: bool = True) -> dict[str, str]:
-    """Return the settings of `strategy` that all sites must share, or raise an error if `option` does not suit it."""
-    name = catalogue.name_of(strategy)
-    if name not in (*ELASTIC, *["allreduce"] * may_be_fixed):
-        fixed = ", or allreduce with a fixed number of sites" * may_be_fixed
-        raise UsageError(
-            f"{flag(option)} does not work with {name or type(strategy).__name__}, which cannot lose or gain a site. "
-            f"Use {', '.join(ELASTIC[:-1])} or {ELASTIC[-1]}{fixed}."
-        )
-    if getattr(strategy, "every", 1) is None:
-        raise UsageError(f"{flag(option)} needs rounds of a number of steps, not of an epoch. Set {flag('every')}.")
-    unsupported = {"balance": False, "take_part": 1, "push": "gradients"}
-    if found := [key for key, default in unsupported.items() if getattr(strategy, key, default) != default]:
-        raise UsageError(f"{flag(option)} cannot be combined with {flag(found[0])}. Remove one of them.")
-    if name != "allreduce" and strategy.compress.startswith("powersgd"):
-        raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
-    values = {f.name: getattr(strategy, f.name) for f in fields(strategy) if f.name not in ("rule", "offload")}
-    options = {to_standard_name(key): "a function" if callable(x) else str(x) for key, x in values.items()}
-    return {"the strategy": name} | options
-
-
-def describe_module(module: torch.nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, str]:
-    """Return the properties of `module` that all sites must share. `reduce` works over the site's processes."""
-    terms = {
-        f"the parameter {name}": f"{str(p.dtype).removeprefix('torch.')} {list(p.shape)}"
-        + "".join(f" {placement}" for placement in getattr(p, "placements", ()))
-        + " frozen" * (not p.requires_grad)
-        for name, p in module.named_parameters()
-    }
-    hashes = hash_tensors(to_local(p) for p in module.parameters() if not (p.requires_grad or p.is_meta))
-    reduce(digest := torch.tensor([zlib.crc32(repr(hashes).encode())], device="cpu"), "sum")
-    return terms | {"the hash of the frozen parameters": f"{int(digest):x}"}
 
 
 def list_buffers(module: torch.nn.Module) -> list[Tensor]:

@@ -23,7 +23,8 @@ from anabranch.data.examples import Rows
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
-from anabranch.strategies.sites import Sites, describe_module, describe_strategy, list_buffers
+from anabranch.strategies.site_terms import describe_module, describe_strategy
+from anabranch.strategies.sites import Sites, list_buffers
 from anabranch.strategies.task import keep_last_edits
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS

@@ -27,7 +27,8 @@ from anabranch.errors import UsageError
 from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.site import Site
 from anabranch.strategies import Strategy, catalogue
-from anabranch.strategies.sites import Sites, describe_module, describe_strategy, list_buffers
+from anabranch.strategies.site_terms import describe_module, describe_strategy
+from anabranch.strategies.sites import Sites, list_buffers
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
 
 

@@ -12,7 +12,7 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
-from anabranch.strategies.sites import describe_strategy
+from anabranch.strategies.site_terms import describe_strategy
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
