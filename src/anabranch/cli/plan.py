@@ -24,8 +24,8 @@ from anabranch.utils.output import print_line, print_lines
 EXAMPLE_MODEL, EXAMPLE_CLUSTER, EXAMPLE_TOKENS = "7B", "h100-sites", "1T"
 DESCRIPTION = f"""\
 Nothing is trained and no weights are allocated. A worker is a group of GPUs, by default a site. The strategy runs
-between the workers. Parallelism inside a worker is modeled, and chosen for you unless you set it. Equal steps do not
-mean equal loss: `anabranch compare` measures that.
+between the workers. Parallelism inside a worker is modeled. It is the fastest that `anabranch train` executes, unless
+you describe that of your own loop. The plan ends with the commands that run it.
 
 Without --model, it plans an example: {EXAMPLE_MODEL} parameters and {EXAMPLE_TOKENS} tokens on {EXAMPLE_CLUSTER}.
 """
@@ -55,18 +55,20 @@ class Arguments:
     """Budget in steps, instead of --tokens."""
     global_batch: Annotated[int | None, _option("N", "by the size of the model")] = None
     """Examples per step of all workers together."""
-    strategies: Annotated[
-        str | None, _option("LIST", "allreduce without and with PowerSGD, diloco, streaming-diloco")
-    ] = None
+    strategies: Annotated[str | None, _option("LIST", "those of --comparison, or a search over periods and codecs")] = (
+        None
+    )
     """Comma-separated strategies, each with its options."""
+    comparison: Annotated[str | None, _option("DIR")] = None
+    """Output of `anabranch compare`. Its steps to the target replace the published law for the loss."""
     cluster: Annotated[
         str | None, _option("NAME|FILE.toml", "h100 if --gpus or --nodes are at one site, otherwise h100-sites")
     ] = None
     """A cluster file, or a preset such as h100, a100, v100 or pcie-workstation. For GPUs on Ethernet, use
     --cluster h100 --bandwidth 10Gbit/s."""
     gpu: Annotated[str | None, _option("NAME", "the cluster's")] = None
-    """Model of GPU: h200, h100, a100, v100, p100, l40s, l4, a10, t4 or rtx4090, or a variant such as a100-40gb.
-    The links stay those of the cluster."""
+    """Model of GPU: b200, h200, h100, a100, v100, p100, l40s, l4, a10, t4, rtx4090 or mi300x, or a variant such as
+    a100-40gb. The links stay those of the cluster."""
     nodes: Count = None
     """Nodes at all sites together."""
     gpus: Count = None
@@ -83,6 +85,10 @@ class Arguments:
     """GPUs that split each layer."""
     pipeline_parallel: Count = None
     """Pipeline stages in a worker."""
+    context_parallel: Count = None
+    """GPUs that split each sequence."""
+    expert_parallel: Count = None
+    """GPUs that split the experts of each layer."""
     schedule: Annotated[Literal["1f1b", "gpipe"] | None, _option("1f1b|gpipe")] = None
     """Pipeline schedule."""
     zero: Annotated[int | None, _option("0|1|2|3")] = None
@@ -91,14 +97,20 @@ class Arguments:
     """Examples per forward pass."""
     recompute: Annotated[Literal["none", "selective", "full"] | None, _option("none|selective|full")] = None
     """Activations to compute again in the backward pass."""
-    dtype: Annotated[str | None, _option("NAME", "bf16 on GPUs")] = None
-    """Type of the matmuls and gradients, such as bf16 or fp32."""
+    dtype: Annotated[str | None, _option("NAME", "bf16-mixed on GPUs")] = None
+    """Type of the matmuls and gradients, such as bf16 or fp32. bf16-mixed has float32 gradients."""
     step_seconds: Annotated[float | None, _option("SECONDS")] = None
     """Measured time of a step on one device. It replaces the compute model."""
     step_batch_size: Count = None
     """Examples in the measured step."""
+    price: Annotated[float | None, _option("NUMBER")] = None
+    """Price of one GPU for an hour, in any currency."""
+    data: Annotated[str | None, _option("PATH")] = None
+    """Training data, for the commands. It is not read."""
+    coordinator: Annotated[str | None, _option("HOST:PORT")] = None
+    """Address at which the sites meet, for the commands."""
     out: Annotated[str, _option("DIR", "plan")] = "plan"
-    """Directory for plan.json and report.html. An earlier plan there is replaced."""
+    """Directory for plan.json, report.html and the scripts. An earlier plan there is replaced."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -114,6 +126,8 @@ def main(arguments: Sequence[str]) -> int:
         plan.save(folder)
     print_line(f"results in {folder}:")
     print_line(f"  {PLAN_FILE}")
+    if any(row.commands for row in plan.rows):
+        print_line("  scripts/ (the commands of each strategy, for a shell and for Slurm)")
     write_html_report(folder)
     return 0
 

@@ -22,6 +22,9 @@ from anabranch.errors import UsageError
 CONNECTIONS = "ANABRANCH_CONNECTIONS"
 """Name of the environment variable that sets the number of connections to each rank on another node."""
 
+MAX_CONNECTIONS = 64
+"""The largest value of that variable."""
+
 SMALL_BYTES = 16 << 10
 """The size up to which a tensor is sent to all ranks at once."""
 
@@ -30,7 +33,7 @@ MAX_UNREAD = 3
 
 _MIN_ROUND_TRIP = 0.005  # Seconds. Within a data center, the library's own collectives fill the link.
 _SECONDS_PER_CONNECTION = 0.025  # A TCP window of 4 MB, Linux's default, then carries 1.3 Gbit/s over all of them.
-_MAX_CHOSEN, _MAX_CONNECTIONS = 8, 64
+_MAX_CHOSEN = 8
 _PIECE_BYTES = 512 << 10
 _MIN_IN_FLIGHT = 4  # pieces
 _PIECES_PER_CONNECTION = 16  # Twice a TCP window, so that a connection has data while this rank adds.
@@ -41,9 +44,9 @@ def read_connections() -> int | None:
     """Return the number of connections that the user has set, or None. 0 stands for the library's own collectives."""
     if not (text := os.environ.get(CONNECTIONS, "").strip()):
         return None
-    if not (text.isdecimal() and int(text) <= _MAX_CONNECTIONS):
+    if not (text.isdecimal() and int(text) <= MAX_CONNECTIONS):
         raise UsageError(
-            f"The environment variable {CONNECTIONS} must be a number from 0 to {_MAX_CONNECTIONS}, but is {text!r}. "
+            f"The environment variable {CONNECTIONS} must be a number from 0 to {MAX_CONNECTIONS}, but is {text!r}. "
             "Remove it to have the number chosen from the measured round trip."
         )
     return int(text)

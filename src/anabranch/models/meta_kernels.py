@@ -50,7 +50,7 @@ class _Attention(torch.autograd.Function):
         output = torch.empty_permuted(shape, tuple(order), dtype=query.dtype, device="meta")
         ctx.counter, ctx.mask = counter, mask
         ctx.save_for_backward(query, key, value, output)
-        counter.record(sum(count_attention_flops(query, key, value)), [query, key, value], [output])
+        counter.record_attention(query, key, value, output)
         return output
 
     @staticmethod

@@ -63,6 +63,11 @@ class LayerCount:
     traffic_bytes: int = 0
     stored_bytes: int = 0
     output_bytes: int = 0
+    attention_flops: int = 0
+    key_value_bytes: int = 0
+    experts: int = 0
+    expert_parameters: int = 0
+    routed_bytes: int = 0
 
 
 class OperationCounter(TorchDispatchMode):
@@ -109,7 +114,18 @@ class OperationCounter(TorchDispatchMode):
             outputs = _find_tensors(result)
             self.record(flops, inputs, outputs, reads=outputs if name in _LOOKUPS else None)
             self.recomputed_flops += flops * self.is_recomputing
+        if name == "_grouped_mm" and not self.is_backward and args[1].ndim == 3:
+            layer = self.layers[-1]
+            layer.experts, layer.routed_bytes = len(args[1]), layer.routed_bytes or self._count_bytes(args[:1])
+            layer.expert_parameters += args[1].numel()
         return result
+
+    def record_attention(self, query: Tensor, key: Tensor, value: Tensor, output: Tensor) -> None:
+        """Add the forward pass of fused attention."""
+        self.record(flops := sum(count_attention_flops(query, key, value)), [query, key, value], [output])
+        if not self.is_backward:
+            self.layers[-1].attention_flops += flops
+            self.layers[-1].key_value_bytes += self._count_bytes([key, value])
 
     @property
     def is_recomputing(self) -> bool:

@@ -303,6 +303,10 @@ class BackPropagation(Objective):
         value = self._loss(output, y)
         return value if self._loss is F.cross_entropy else zero_if_unlabeled(value, y)
 
+    @property
+    def _caches_casts(self) -> bool:
+        return True
+
     def _backward(self, outputs: Callable[[], Tensor], cost: OutputLoss) -> float:
         """Compute the loss `cost(outputs())`, backpropagate it into the parameters' `.grad`, and return it."""
         for parameter in self._parameters:
@@ -310,7 +314,7 @@ class BackPropagation(Objective):
         device = "cpu" if self.weights.is_meta else self.weights.device.type
         packing = packing_weights(self._recurrent) if self._recurrent else nullcontext()
         with torch.enable_grad(), self._noise.activate(), packing:
-            with torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed"):
+            with torch.autocast(device, torch.bfloat16, self._precision == "bf16-mixed", self._caches_casts):
                 output = outputs()
             if self._precision == "bf16-mixed":
                 output = tree_map_only(Tensor, _to_float32, output)

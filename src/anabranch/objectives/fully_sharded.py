@@ -48,6 +48,10 @@ class FullyShardedBackPropagation(BackPropagation):
         self._uses_all = self._uses_all and is_standard_layer(network.module_type)
         self._share, self._has_warned = 1.0, False
 
+    @property
+    def _caches_casts(self) -> bool:
+        return False  # The cache would hold a copy of the whole model, even with recomputation.
+
     def start_epoch(self, seed: int) -> None:
         super().start_epoch(derive_seed(seed, self._comm.rank))
 

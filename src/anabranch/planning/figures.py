@@ -27,6 +27,16 @@ class PlanRow:
         curve: Pairs of bandwidth (bytes per second) and utilization, in order of bandwidth.
         reason: Why the strategy could not be planned.
         memory_parts: The bytes of `memory_bytes` by part, such as "weights" and "activations".
+        layout: Description of the parallelism inside a worker, which is chosen for each strategy.
+        loss_penalty: Excess loss over data parallelism after the budget, as a fraction, by a law that was fitted to
+            published runs. None outside their range, and for a strategy that a comparison has measured.
+        equal_loss_seconds: Time to reach the loss that data parallelism has after the budget. None if it is unknown,
+            or if more steps are not expected to make up for the penalty.
+        equal_loss_range: The lowest and the highest plausible value of that time. None stands for never.
+        gpu_hours: Hours of all devices together for `equal_loss_seconds`, or without those for `total_seconds`.
+        cost: `gpu_hours` times the price, if one was given.
+        commands: Shell commands that run the budget: the coordinator's and then each site's, or one for all nodes.
+            Empty if `anabranch train` cannot run the strategy with this layout.
     """
 
     strategy: str
@@ -45,6 +55,13 @@ class PlanRow:
     curve: tuple[tuple[float, float], ...] = ()
     reason: str | None = None
     memory_parts: dict[str, float] = field(default_factory=dict)
+    layout: str | None = None
+    loss_penalty: float | None = None
+    equal_loss_seconds: float | None = None
+    equal_loss_range: tuple[float | None, float | None] | None = None
+    gpu_hours: float | None = None
+    cost: float | None = None
+    commands: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -72,3 +89,9 @@ class PlanFigures:
     rows: tuple[PlanRow, ...]
     notes: tuple[str, ...] = ()
     target_utilization: float = TARGET_UTILIZATION
+
+
+def rank_row(row: PlanRow) -> tuple[bool, bool, float]:
+    """Return a key that sorts rows that fit first, by their time to equal loss, or without one by their total time."""
+    seconds = row.equal_loss_seconds or row.total_seconds
+    return seconds is None or row.fits is False, row.equal_loss_seconds is None, seconds or 0.0

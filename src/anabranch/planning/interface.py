@@ -1,35 +1,27 @@
 """`anabranch.plan`, which predicts how long each strategy takes to train a model on a cluster."""
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
-from os import PathLike
+from numbers import Real
+from os import PathLike, fspath
 from typing import Any
 
-from anabranch.errors import AnabranchError, UsageError, flag, using_python_option_names
-from anabranch.optim import Rule
-from anabranch.planning.figures import PlanRow
+from anabranch.comm.membership.board import Coordinator
+from anabranch.errors import UsageError, flag, using_python_option_names
+from anabranch.planning.candidates import SEARCHED, list_compared, parse_strategies
+from anabranch.planning.commands import Job, name_model
+from anabranch.planning.figures import rank_row
+from anabranch.planning.measured_steps import read_measured_steps
 from anabranch.planning.model_sources import profile_model
+from anabranch.planning.notes import describe_assumptions, describe_connections, describe_model, describe_replaced_gpu
+from anabranch.planning.planner import Planner
 from anabranch.planning.result import Plan
-from anabranch.planning.rounds import RoundSimulator
-from anabranch.planning.rows import make_plan_row
-from anabranch.planning.topology import Topology, replace_gpu, resize_cluster
-from anabranch.planning.workers import divide_cluster, make_room
+from anabranch.planning.topology import replace_gpu, resize_cluster
+from anabranch.planning.workers import divide_cluster
 from anabranch.simulation.cluster import Cluster, customize_cluster
-from anabranch.simulation.cluster.units import describe_implausible_values
-from anabranch.simulation.parallelism.worker import ModeledWorker
-from anabranch.strategies import PostLocal, Strategy
-from anabranch.strategies.declaration import declared_flags, get_capabilities, rule_of
-from anabranch.strategies.parser import ParsedStrategy, Strategies, list_strategies, parse_strategy, repeated_strategy
-from anabranch.utils.fields import DefaultFalse
+from anabranch.strategies.parser import Strategies
 from anabranch.utils.keywords import suggesting_keywords
 from anabranch.utils.status import logger
 
-DEFAULT_STRATEGIES = ("allreduce", "allreduce --compress powersgd", "diloco", "streaming-diloco")
-_RULE = Rule("adamw", learning_rate=1e-3)
-_SGD = Rule("sgd")
-_LOCAL_STEPS = PostLocal.every  # For strategies that by default synchronize once per epoch.
 _DTYPES = {"float64": "fp64", "float32": "fp32", "bfloat16": "bf16", "bf16-mixed": "bf16", "float16": "fp16"}
 _MANY_WORKERS = 32
 _MULTIPLIERS = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9, "t": 1e12}
@@ -64,8 +56,14 @@ def plan(
     recompute: str | None = None,
     schedule: str | None = None,
     curves: bool = True,
+    context_parallel: int | None = None,
+    expert_parallel: int | None = None,
+    comparison: Any = None,
+    price: float | None = None,
+    data: str | PathLike[str] | None = None,
+    coordinator: str | None = None,
 ) -> Plan:
-    """Predict the time, traffic and memory of training a model on a cluster, for each of several strategies.
+    """Predict the time, memory and loss of training a model on a cluster with each strategy, and give the commands.
 
     No weights or data are needed. The parallelism inside a worker is modeled analytically. Between workers, the code of
     each strategy runs for a few rounds on a simulated network, and the result is extrapolated to the whole budget.
@@ -77,7 +75,8 @@ def plan(
         tokens: Budget in tokens, such as 20e9 or "20B", or in examples for a model without a sequence length.
         steps: Budget in optimizer steps, instead of `tokens`.
         strategies: Names with options, such as "diloco --every 100", or any other form that `compare` accepts.
-            Default: allreduce without and with PowerSGD, DiLoCo and Streaming DiLoCo.
+            Default: those of `comparison`, or else allreduce with three codecs and the best period and codec of DiLoCo
+            and of Streaming DiLoCo. The rows are then in the order in which they reach equal loss.
         nodes: Total number of nodes. Default: that of the cluster.
         gpus: Total number of GPUs, instead of `nodes`.
         gpu: Model of GPU that replaces the cluster's, such as "h200", "rtx4090" or "A100 40 GB". The links stay those
@@ -88,20 +87,28 @@ def plan(
         sequence_length: Tokens per example.
         global_batch: Examples per step of all workers together. Default: 0.5M to 4M tokens, by the size of the model,
             or 32 examples per device. On CPUs, 8 sequences per process.
-        dtype: Type of the computation and the gradients. Default: "bf16", or "fp16" on older GPUs, or "fp32" on CPUs.
+        dtype: Type of the computation. With "bf16", "fp16" or "fp8", workers also send gradients in 16 bits. Default:
+            "bf16-mixed", which sends them in float32, or "fp16" on older GPUs, or "fp32" on CPUs.
         example: A batch of inputs, or its shape, on which to trace a module.
         step_seconds: Measured time of a step on one device, to use instead of the estimated compute time.
         step_batch_size: Examples in the measured step. Default: `microbatch`.
         workers: Number of workers, between which the strategy runs. Default: one per site. In one site, up to 8 groups
             of nodes (or GPUs of one node) that each hold the model. On CPUs, one process per node.
         tensor_parallel: Number of GPUs that split each layer. This and the next five options describe the inside of a
-            worker. Their defaults give the fastest layout that fits.
+            worker. By default it is the fastest that `anabranch train` executes. Any of them but `microbatch` and
+            `recompute` describes your own loop instead, and the rest of its layout is the fastest that fits.
         pipeline_parallel: Number of pipeline stages.
         zero: ZeRO stage, from 0 to 3.
         microbatch: Examples per forward and backward pass.
         recompute: Activations that are recomputed: "none", "selective" or "full".
         schedule: Pipeline schedule: "1f1b" or "gpipe".
         curves: Whether to find the utilization at other bandwidths, which takes most of the time.
+        context_parallel: Number of GPUs that split each sequence, in your own loop.
+        expert_parallel: Number of GPUs that split the experts of each layer, in your own loop.
+        comparison: The directory or the result of `compare`. Its steps to the target replace the law for the loss.
+        price: Price of one GPU for an hour, in any currency.
+        data: The training data, for the commands. It is not read.
+        coordinator: The address "HOST:PORT" at which the sites meet, for the commands.
 
     Returns:
         A plan with one row per strategy. The row of a strategy that cannot be planned gives the reason.
@@ -115,10 +122,20 @@ def plan(
         >>> hours = result["diloco"].total_seconds / 3600  # doctest: +SKIP
     """
     counts = {"nodes": nodes, "gpus": gpus, "sites": sites, "workers": workers, "global_batch": global_batch}
-    for name, count in (counts | {"tensor_parallel": tensor_parallel, "pipeline_parallel": pipeline_parallel}).items():
+    counts |= {"tensor_parallel": tensor_parallel, "pipeline_parallel": pipeline_parallel, "microbatch": microbatch}
+    for name, count in (counts | {"context_parallel": context_parallel, "expert_parallel": expert_parallel}).items():
         if count is not None and not (count >= 1 and hasattr(count, "__index__")):
             raise UsageError(f"{flag(name)} must be an integer of at least 1, got {count!r}.")
-    candidates = _parse_strategies(DEFAULT_STRATEGIES if strategies is None else strategies)
+    if price is not None and not (isinstance(price, Real) and 0 <= price < math.inf):
+        raise UsageError(f"{flag('price')} must be a number of at least 0, the price of a GPU-hour, got {price!r}.")
+    if coordinator is not None:
+        Coordinator.find(str(coordinator))
+    measured = None if comparison is None else read_measured_steps(comparison)
+    if strategies is not None:
+        groups = [{label: parsed} for label, parsed in parse_strategies(strategies).items()]
+    else:
+        compared = list_compared(measured) if measured else {}
+        groups = [{label: parsed} for label, (parsed, _) in compared.items()] or [*map(parse_strategies, SEARCHED)]
     described = customize_cluster(cluster if isinstance(cluster, Cluster) else str(cluster))
     if gpu is not None:
         described = replace_gpu(described, gpu)
@@ -136,34 +153,32 @@ def plan(
     budget = _parse_budget("steps" if tokens is None else "tokens", steps if tokens is None else tokens)
     name = str(dtype).removeprefix("torch.")
     layout = {"tensor": tensor_parallel, "pipeline": pipeline_parallel, "zero": zero, "microbatch": microbatch}
+    layout |= {"context": context_parallel, "experts": expert_parallel}
     options = layout | {"recomputation": recompute, "schedule": schedule, "dtype": dtype and _DTYPES.get(name, name)}
     fixed = {key: value for key, value in options.items() if value is not None}
-    topology, batch, step = divide_cluster(profile, hardware, workers, global_batch, fixed)
+    model_name = name_model(model, profile)
+    topology, batch, step = divide_cluster(profile, hardware, workers, global_batch, fixed, for_train=bool(model_name))
     tokens_per_step = batch * (profile.sequence_length or 1)
     num_steps = math.ceil(budget if tokens is None else budget / tokens_per_step)
 
     if topology.workers > _MANY_WORKERS:
         logger.info(f"Simulating {topology.workers:,} workers can take minutes. Fewer sites or workers are faster.")
-    rows: dict[str, PlanRow] = {}
-    simulators, buffers = {}, {}
-    worker = ModeledWorker(hardware, step.layout, batch // topology.workers)
-    for label, parsed in candidates.items():
-        strategy = _create_strategy(parsed, on_gpus=device is not None)
-        with _record_failure(label, rows):
-            _check_plannable(strategy)
-            simulators[label] = simulator = RoundSimulator(strategy, profile, topology, worker)
-            buffers[label] = simulator.measure_memory() / topology.size
-    baseline = num_steps * topology.workers * step.seconds  # One worker alone needs no room for a strategy.
-    step = make_room(profile, topology, batch, fixed, step, buffers.values())
-    notes = [*profile.notes, *(_describe_replaced_gpu(hardware) if gpu else ()), *_describe_assumptions(topology)]
+    # Only a GPU without bf16 gets fp16 by default, and then only the user's own loop can train.
+    is_half = step.layout.value_bytes == 2 and (step.layout.dtype != "bf16" or name in ("bf16", "bfloat16"))
+    path = None if data is None else fspath(data)
+    job = Job(model_name or "", topology, batch // topology.workers, num_steps, path, coordinator, is_half)
+    planner = Planner(profile, job, fixed, step, measured, price)
+    outcomes = [planner.choose(group) for group in groups]
+    if strategies is None:
+        outcomes.sort(key=lambda outcome: rank_row(outcome.row))
+    lead = min(outcomes, key=lambda outcome: rank_row(outcome.row))
+    step = lead.simulator.step if lead.simulator else step
+    rows = tuple(planner.add_curve(outcome) if curves else outcome.row for outcome in outcomes)
+    notes = [*planner.describe(outcomes, step), *profile.notes, *describe_model(profile, step.layout, hardware)]
+    notes += [*(describe_replaced_gpu(hardware) if gpu else ()), *describe_connections(job)]
     if hardware.nodes.sites > 1 and not described.network.between_sites and None in (bandwidth, latency):
         notes.append(f"{hardware.name} has no link between sites, so its defaults are those of h100-sites.")
-    for label, size in buffers.items():
-        logger.info(f"Planning {label}")
-        with _record_failure(label, rows):
-            simulator = replace(simulators[label], worker=replace(worker, layout=step.layout))
-            rows[label] = make_plan_row(label, simulator, num_steps, baseline, size, curves=curves)
-            notes += _describe_strategy(label, simulators[label].strategy, num_steps)
+    notes += describe_assumptions(topology, has_half_gradients=is_half)
     return Plan(
         model=profile.name,
         parameters=profile.parameters,
@@ -183,7 +198,7 @@ def plan(
         bandwidth=topology.link.bandwidth,
         latency=topology.link.latency,
         device_memory=device.memory if device else None,
-        rows=tuple(rows[label] for label in candidates),
+        rows=rows,
         notes=tuple(notes),
     )
 
@@ -197,117 +212,3 @@ def _parse_budget(name: str, value: Any) -> float:
     if not 1 <= number < math.inf:
         raise UsageError(f"The budget in {name} must be a number of at least 1, such as 20e9 or 20B, got {value!r}.")
     return number
-
-
-def _parse_strategies(strategies: Strategies) -> dict[str, ParsedStrategy]:
-    labeled = {}
-    for label, entry in list_strategies(strategies):
-        parsed = parse_strategy(entry)
-        parsed.reject_others()
-        if (name := label or parsed.label) in labeled:
-            raise repeated_strategy(name, strategies)
-        labeled[name] = parsed
-    return labeled
-
-
-def _create_strategy(parsed: ParsedStrategy, *, on_gpus: bool) -> Strategy:
-    try:
-        strategy = parsed.make(_RULE)
-    except UsageError:  # Some strategies support only SGD. Any other error is raised again.
-        strategy = parsed.make(_SGD)
-    adapted: Strategy = _adapt_defaults(strategy, on_gpus=on_gpus)
-    return adapted
-
-
-def _adapt_defaults(strategy: Any, *, on_gpus: bool) -> Any:
-    """Return `strategy` with the options that suit a long run without epochs."""
-    capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
-    exchange = capabilities.exchange
-    if exchange.content == "weights" and exchange.round_length == "epoch" and flags.get("every") == "every":
-        return replace(strategy, every=_LOCAL_STEPS)
-    if on_gpus and capabilities.averages_gradients and "overlap" in flags and not _is_set(strategy.overlap):
-        can_overlap = not (exchange.needs_full_model or capabilities.balances or capabilities.sends_activations)
-        return replace(strategy, overlap=can_overlap)
-    return replace(strategy, local_after=0) if exchange.synchronous_epochs != 0 and "local_after" in flags else strategy
-
-
-def _is_set(switch: object) -> bool:
-    return not isinstance(switch, DefaultFalse)
-
-
-def _check_plannable(strategy: Strategy) -> None:
-    capabilities = get_capabilities(strategy)
-    if capabilities.minimises:
-        raise UsageError("The length of its line search depends on the loss, which a plan does not compute.")
-    if capabilities.parts is not None:
-        raise UsageError("It trains groups of layers separately, which needs the model itself. Use simulate.")
-    if capabilities.sends_activations:
-        raise UsageError("It sends activations, which needs the model itself. Use simulate, or --push gradients.")
-    if capabilities.balances:
-        raise UsageError("It divides the examples by worker speed, which needs the data. Use simulate.")
-    if capabilities.kind is not None and not capabilities.prefetchable:
-        raise UsageError("Its batches are a fraction of the data, which a plan does not have. Use simulate.")
-
-
-@contextmanager
-def _record_failure(label: str, rows: dict[str, PlanRow]) -> Iterator[None]:
-    try:
-        yield
-    except AnabranchError as error:
-        rows[label] = PlanRow(label, reason=str(error))
-
-
-def _describe_replaced_gpu(cluster: Cluster) -> Iterator[str]:
-    gpu, inside = cluster.nodes.accelerator, cluster.network.inside.bandwidth
-    assert gpu is not None
-    yield f"Only the GPU was changed, to {gpu.name}. The links and the GPUs per node are those of {cluster.name}."
-    supported = gpu.nvlink_bandwidth or gpu.pcie_bandwidth
-    if supported and supported < inside and cluster.nodes.accelerators > 1:
-        yield (
-            f"The link within a node has {inside / 1e9:,.0f} GB/s, but this GPU supports {supported / 1e9:,.0f} GB/s, "
-            "so the plan is optimistic. Choose a cluster with such links, or set [network.inside] in a cluster file."
-        )
-
-
-def _describe_assumptions(topology: Topology) -> Iterator[str]:
-    yield from describe_implausible_values({topology.link_key: topology.link})
-    yield "Equal steps do not mean equal loss. Use `compare` to measure what a strategy costs in accuracy."
-    yield (
-        "The inside of a worker is modeled, not executed. Between workers, each strategy's code ran for a few rounds. "
-        "Start-up, evaluation, checkpoints and data loading are not included."
-    )
-    if topology.cluster.nodes.accelerator:
-        yield (
-            "The optimizer is AdamW. Gradients are sent in the training dtype, during the backward pass unless "
-            "--no-overlap is set, and weights and outer updates in float32 unless they are compressed. Compression "
-            "runs at the GPUs' memory bandwidth, and a strategy's buffers are sharded over the GPUs of a worker."
-        )
-    if topology.span > 1 and topology.cluster.nodes.sites == 1:
-        yield "Other bandwidths apply only between workers. The nodes inside a worker keep the cluster's bandwidth."
-    if topology.workers == 1:
-        yield "There is one worker, so the strategies have nothing to send."
-    for law in topology.cluster.stragglers:
-        if not (ranks := topology.find_slowed_ranks(law)):
-            yield f"The straggler law '{law.law}' affects none of the workers."
-        else:
-            yield (
-                f"The straggler law '{law.law}' affects {len(ranks):,} of {topology.workers:,} workers, with all their "
-                "nodes. Utilization is relative to a worker without it, so the delay counts as computation."
-            )
-    if topology.cluster.failures:
-        yield f"The failures of {topology.cluster.name} are ignored. Use `simulate` to study them."
-
-
-def _describe_strategy(label: str, strategy: Strategy, steps: int) -> Iterator[str]:
-    capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
-    if capabilities.exchange.content and "local_after" in flags:
-        yield f"{label} is planned in its second phase, local SGD. Its first phase costs as much as allreduce."
-    if capabilities.served:
-        yield f"{label} needs the hardware of one more worker for each parameter server, which is not counted."
-    if rule_of(strategy) is _SGD:
-        yield f"{label} does not support AdamW with these options, but is priced like the others."
-    every = None if "push_every" in flags else capabilities.exchange.round_length  # the notes are about --every
-    if isinstance(every, int) and 1 < every <= steps and "every" not in label:
-        yield f"{label} synchronizes every {every:,} steps (--every)."
-    if isinstance(every, int) and every > steps:
-        yield f"{label} synchronizes every {every:,} steps, so a run of {steps:,} takes longer than predicted."

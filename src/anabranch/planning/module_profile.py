@@ -1,20 +1,23 @@
 """The profile of a module, of a function that builds one, and of a model that is given by its name."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
 from anabranch.errors import UsageError, flag
+from anabranch.models.blocks import find_blocks
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.models.meta import has_meta_weights
 from anabranch.models.pretrained import build_meta_model
 from anabranch.objectives.numerics import FLOAT32
-from anabranch.planning.transformer_profile import TransformerSizes
-from anabranch.simulation.profiles.profile import ModelProfile
+from anabranch.planning.transformer_profile import TransformerSizes, count_attended
+from anabranch.simulation.profiles.profile import BYTES_PER_VALUE, LayerProfile, ModelProfile
 from anabranch.simulation.profiles.tracing import StepTracer
 from anabranch.training.build import build_unchecked_model, building_on_meta
 from anabranch.training.config.model import LAYERED, ModelDescription
@@ -25,6 +28,16 @@ from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.notices import notice
 
 _BATCH_SIZE = 2  # Batch normalization needs two examples.
+_ATTENTION = "anabranch_planning"
+_ADDED: tuple[str, ...] = (
+    "parameters",
+    "trainable_parameters",
+    "forward_flops",
+    "backward_flops",
+    "traffic_bytes",
+    "stored_bytes",
+)
+_ADDED += ("attention_flops", "key_value_bytes", "expert_parameters", "routed_bytes")
 _SIZES_TOLERANCE = 0.01  # Biases and position embeddings are not part of `TransformerSizes`.
 
 
@@ -90,7 +103,8 @@ def _profile_pretrained(name: str, module: Any, example: Any, sequence_length: i
         notes = (f"{name} is assumed to train on sequences of {sequence_length:,} tokens.",)
     elif limit and sequence_length and sequence_length > limit:
         notes = (f"{name} is configured for at most {limit:,} tokens, not {sequence_length:,}.",)
-    sizes = _find_sizes(module, config) if example is None else None
+    has_window = 0 < (getattr(config, "sliding_window", None) or 0) < (sequence_length or 0)  # in some of the blocks
+    sizes = _find_sizes(module, config) if example is None and not has_window else None
     if sizes and sequence_length:
         profile = replace(sizes, sequence_length=sequence_length).to_profile()
         # The remainder, mostly position embeddings and biases, needs almost no FLOPs but has a gradient.
@@ -98,8 +112,20 @@ def _profile_pretrained(name: str, module: Any, example: Any, sequence_length: i
         count, shapes = embedding.parameters + rest, embedding.shapes + ((rest,),) * (rest > 0)
         embedding = replace(embedding, parameters=count, trainable_parameters=count, shapes=shapes)
         return replace(profile, name=name, layers=(embedding, *profile.layers[1:]), notes=notes)
+    if getattr(module, "_supports_attention_backend", False):
+        from transformers import AttentionInterface
+
+        AttentionInterface.register(_ATTENTION, _attend)
+        config._attn_implementation = _ATTENTION
     profile = _trace(name, module, example, sequence_length)
     return replace(profile, notes=notes + profile.notes)
+
+
+def _attend(_module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *_: Any, **options: Any) -> Any:
+    """Stand in for the fused attention with which a model of transformers would train, with its sliding window."""
+    attended = count_attended(key.shape[2], options.get("sliding_window"))
+    output = F.scaled_dot_product_attention(query, key[:, :, :attended], value[:, :, :attended], enable_gqa=True)
+    return output.transpose(1, 2), None
 
 
 def _find_sizes(module: Any, config: Any) -> TransformerSizes | None:
@@ -147,7 +173,31 @@ def _trace(name: str, module: nn.Module, example: Any, sequence_length: int | No
     if sequence_length is None and batch.x.ndim == 2 and not batch.x.is_floating_point():
         sequence_length = batch.x.shape[1]
     activations = 2 * trace.activations / len(batch)
-    return ModelProfile(name, trace.layers, sequence_length, notes=tuple(notes), activations=activations)
+    layers = _merge_blocks(trace.layers, module)
+    if sequence_length and (values := layers[-1].output_bytes / BYTES_PER_VALUE) % sequence_length == 0:
+        layers[-1] = replace(layers[-1], logits=values)
+    return ModelProfile(name, tuple(layers), sequence_length, notes=tuple(notes), activations=activations)
+
+
+def _merge_blocks(layers: Sequence[LayerProfile], module: nn.Module) -> list[LayerProfile]:
+    """Return `layers` with one in place of all those in each repeated block of `module`."""
+    blocks = {id(block) for block in find_blocks(module) if next(block.children(), None) is not None}
+    owners = {
+        path: name
+        for name, block in module.named_modules()
+        if id(block) in blocks
+        for path, _ in block.named_modules(prefix=name)
+    }
+    merged: list[LayerProfile] = []
+    for owner, group in groupby(layers, key=lambda layer: owners.get(layer.name)):
+        parts = list(group)
+        if owner is None:
+            merged += parts
+            continue
+        sums: dict[str, Any] = {key: sum(getattr(part, key) for part in parts) for key in _ADDED}
+        shapes, experts = tuple(shape for part in parts for shape in part.shapes), max(part.experts for part in parts)
+        merged.append(replace(parts[-1], name=owner, is_block=True, shapes=shapes, experts=experts, **sums))
+    return merged
 
 
 def _make_batch(name: str, module: nn.Module, example: Any, sequence_length: int | None) -> Batch:

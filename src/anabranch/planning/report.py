@@ -1,10 +1,12 @@
 """The HTML report of `anabranch plan`: the time, traffic and memory of each strategy on a cluster."""
 
+import math
 from pathlib import Path
 
-from anabranch.api.report.charts import build_bar_chart, build_line_chart
+from anabranch.api.report.charts import build_bar_chart, build_line_chart, mark_limit
 from anabranch.api.report.page import Page, Section, Table, Tile
 from anabranch.planning import table
+from anabranch.planning.commands import name_commands
 from anabranch.planning.result import PLAN_FILE, Plan
 from anabranch.training.run_directory import unreadable_error
 from anabranch.utils.charts import Axis, Series
@@ -30,12 +32,13 @@ def build_plan_page(folder: Path) -> Page:
     """Build the report of the plan in `folder`."""
     plan = Plan.load(folder)
     try:
-        headline = table.describe_fastest(plan).removesuffix(".")
-        lede = ". ".join(table.describe_setting(plan)) + "."
+        headline = table.describe_best(plan).removesuffix(".")
+        lede = f"{'. '.join(table.describe_setting(plan))}. {table.describe_alternative(plan)}".rstrip()
         sections = (
             _build_table_section(plan),
             _build_bandwidth_section(plan),
             _build_memory_section(plan),
+            _build_commands_section(plan),
             Section("assumptions", _ASSUMPTIONS, tuple(table.list_notes(plan))),
         )
         tiles = _build_tiles(plan)
@@ -45,12 +48,17 @@ def build_plan_page(folder: Path) -> Page:
 
 
 def _build_tiles(plan: Plan) -> tuple[Tile, ...]:
-    if (fastest := table.find_fastest(plan)) is None:
+    if (best := table.find_best(plan)) is None:
         return ()
-    name, step, total, utilization, _, memory, *_ = table.make_cells(plan, fastest)
+    name, step, total, utilization, _, memory, *_ = table.make_cells(plan, best)
     capacity = f"of {format_bytes(plan.device_memory)}" if plan.device_memory else ""
     return (
-        Tile("Total time", total, name),
+        *(
+            [Tile("Time to equal loss", table.format_long_duration(seconds), name)]
+            if (seconds := best.equal_loss_seconds)
+            else []
+        ),
+        Tile("Total time", total, "for the budget" if seconds else name),
         Tile("Step time", step, f"{plan.steps:,} steps"),
         Tile("Utilization", utilization, f"at {format_bit_rate(plan.bandwidth)}"),
         Tile(f"Memory per {table.get_device_kind(plan)}", memory, capacity),
@@ -72,7 +80,18 @@ def _build_table_section(plan: Plan) -> Section:
         "`anabranch compare` on a smaller model. The speed-up is over one worker with the same budget. MFU is the "
         "model's FLOP/s divided by the peak of all devices."
     )
-    return Section("strategies", "Strategies", (text,), (Table("Predictions", (*headers, "speed-up", "MFU"), rows),))
+    tables = [Table("Predictions", (*headers, "speed-up", "MFU"), rows)]
+    headers, cells = table.make_loss_table(plan)
+    losses = [Table("Loss and cost", tuple(headers), tuple(map(tuple, cells)))] if cells else []
+    return Section("strategies", "Strategies", (text,), (*losses, *tables))
+
+
+def _build_commands_section(plan: Plan) -> Section | None:
+    if not ((best := table.find_best(plan)) and best.commands):
+        return None
+    text = f"These run {best.strategy}. The directory `scripts` has those of each strategy, also for Slurm."
+    commands = name_commands(best.commands)
+    return Section("commands", "Commands", (text, *(f"{name}: `{command}`" for name, command in commands.items())))
 
 
 def _build_bandwidth_section(plan: Plan) -> Section | None:
@@ -90,6 +109,9 @@ def _build_bandwidth_section(plan: Plan) -> Section | None:
     positions = sorted({float(x) for curve in series for x in curve.x})
     target = [100 * plan.target_utilization] * len(positions)
     series.append(Series(f"{plan.target_utilization:.0%}", positions, target, reference=True, markers=False))
+    if math.isfinite(own := GIGABITS_PER_BYTE * plan.bandwidth):
+        name = f"your link, {format_bit_rate(plan.bandwidth)}"
+        series.append(Series(name, [own, own], [0, 100], reference=True, markers=False))
     note = f"The cluster has {format_bit_rate(plan.bandwidth)} {plan.link}. The latency is the same at all points."
     x, y = Axis(f"bandwidth {plan.link} (Gbit/s)", log=True), Axis("utilization (%)", from_zero=True)
     chart = build_line_chart("utilization", "Utilization against bandwidth", note, series, x, y)
@@ -105,4 +127,7 @@ def _build_memory_section(plan: Plan) -> Section | None:
     series = [Series(part, names, [row.memory_parts.get(part, 0.0) / 1e9 for row in rows]) for part in parts]
     note = f"A {kind} has {table.format_capacity(plan.device_memory)}." if plan.device_memory else ""
     x, y = Axis("strategy"), Axis("memory (GB)", from_zero=True)
-    return Section("memory", "Memory", (), (build_bar_chart("memory-parts", f"Memory per {kind}", note, series, x, y),))
+    chart = build_bar_chart("memory-parts", f"Memory per {kind}", note, series, x, y)
+    if plan.device_memory:
+        mark_limit(chart, plan.device_memory / 1e9, f"{kind} memory")
+    return Section("memory", "Memory", (), (chart,))

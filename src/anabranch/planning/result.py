@@ -1,18 +1,21 @@
 """The result of `anabranch.plan`: one row for each strategy, and the assumptions behind the figures."""
 
 import math
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.planning.commands import make_scripts
 from anabranch.planning.figures import PlanFigures, PlanRow
 from anabranch.planning.table import format_plan
 from anabranch.training.run_directory import read_json, unreadable_error
-from anabranch.utils.files import make_folder, write_json
+from anabranch.utils.files import make_folder, write_bytes, write_json
 
 PLAN_FILE = "plan.json"
-PLAN_FORMAT = 1
+PLAN_FORMAT = 2
+"""Format 1 has no losses, costs, commands or layouts in its rows."""
 
 
 @dataclass(frozen=True)
@@ -30,13 +33,13 @@ class Plan(PlanFigures):
         devices: Number of GPUs, or of CPU processes, of all workers together.
         sites: Number of sites.
         workers: Number of workers, between which the strategy runs.
-        layout: Description of the parallelism inside a worker.
+        layout: Description of the parallelism inside a worker, for the recommended strategy.
         dtype: Name of the dtype of the computation and the gradients.
         steps: Number of optimizer steps of each worker.
         tokens: Tokens, or examples if the model has no sequence length, in all steps of all workers.
         global_batch: Examples per step of all workers together.
         sequence_length: Tokens per example, if the model reads sequences.
-        compute_seconds: Time of a worker's step without a strategy.
+        compute_seconds: Time of a worker's step with that layout, without a strategy.
         link: Name of the link whose bandwidth the curves vary, such as "between sites".
         bandwidth: Bytes per second of that link.
         latency: Seconds of latency of that link.
@@ -63,11 +66,27 @@ class Plan(PlanFigures):
     def save(self, folder: str | Path) -> Path:
         """Write `plan.json` into `folder` and return its path. `anabranch report FOLDER` turns it into a page.
 
-        An earlier plan is replaced. Any other file of that name raises `UsageError`.
+        The commands go into shell and Slurm scripts under `scripts`. An earlier plan is replaced with its scripts. Any
+        other file of such a name, including a script that you have edited, raises `UsageError`.
         """
         path = Path(folder) / PLAN_FILE
         check_plan_replaceable(Path(folder))
+        scripts, earlier = make_scripts(self), make_scripts(Plan.load(folder)) if path.exists() else {}
+        existing = {name: script for name in scripts | earlier if (script := path.parent / name).is_file()}
+        own = {name for name, script in existing.items() if script.read_bytes() == earlier.get(name, "").encode()}
+        if foreign := sorted(existing.keys() & scripts.keys() - own):
+            raise UsageError(
+                f"{existing[foreign[0]]} was edited or written by another program, so it is kept. Move it, or choose "
+                "another directory."
+            )
+        for name in own:
+            existing[name].unlink()
+            with suppress(OSError):  # It holds other files.
+                existing[name].parent.rmdir()
         make_folder(path.parent)
+        for name, text in scripts.items():
+            make_folder((script := path.parent / name).parent)
+            write_bytes(script, text.encode())
         write_json(path, {"format": PLAN_FORMAT, **self.to_dict()})
         return path
 
@@ -79,11 +98,15 @@ class Plan(PlanFigures):
         try:
             if (number := content.pop("format")) > PLAN_FORMAT:
                 raise CheckpointError(f"{path} has format {number}, which is too new. Upgrade Anabranch.")
-            rows = tuple(PlanRow(**row | {"curve": tuple(map(tuple, row["curve"]))}) for row in content["rows"])
+            rows = tuple(PlanRow(**{key: _to_tuples(x) for key, x in row.items()}) for row in content["rows"])
             bandwidth = math.inf if content["bandwidth"] is None else content["bandwidth"]
             return cls(**content | {"rows": rows, "notes": tuple(content["notes"]), "bandwidth": bandwidth})
         except (AttributeError, KeyError, TypeError) as error:
             raise unreadable_error(path, remedy) from error
+
+
+def _to_tuples(value: Any) -> Any:
+    return tuple(map(_to_tuples, value)) if isinstance(value, list) else value
 
 
 def check_plan_replaceable(folder: Path) -> None:

@@ -51,13 +51,15 @@ class Cost(NamedTuple):
 class RoundSimulator:
     """A simulator of `strategy` between the workers of `topology`, which are all like `worker`.
 
-    It runs on the context and backend of a timing-only sweep, with each worker as one rank.
+    It runs on the context and backend of a timing-only sweep, with each worker as one rank. Gradients travel in the
+    dtype of the weights, or with `has_half_gradients` in 16 bits.
     """
 
     strategy: Strategy
     profile: ModelProfile
     topology: Topology
     worker: ModeledWorker
+    has_half_gradients: bool = False
 
     @property
     def step(self) -> StepEstimate:
@@ -122,12 +124,11 @@ class RoundSimulator:
 
     def _get_dtypes(self) -> tuple[torch.dtype, torch.dtype]:
         """Return the dtypes of the weights and the gradient. Mixed precision keeps float32 weights."""
-        size = self.worker.layout.gradient_bytes
-        weights = torch.float64 if size == 8 else torch.float32
+        weights = torch.float64 if self.worker.layout.value_bytes == 8 else torch.float32
         # The other built-in strategies add the gradient to state in the weights' dtype before they send anything.
         capabilities = get_capabilities(self.strategy)
         is_sent = capabilities.kind is None or capabilities.averages_gradients
-        return weights, torch.bfloat16 if size == 2 and is_sent else weights
+        return weights, torch.bfloat16 if self.has_half_gradients and is_sent else weights
 
 
 class _Model(TimingOnlyObjective):

@@ -12,13 +12,10 @@ from anabranch.strategies.declaration import get_capabilities
 _UNLIMITED = 1e18  # bytes per second
 
 
-def make_plan_row(
-    label: str, simulator: RoundSimulator, steps: int, baseline: float, buffers: float, *, curves: bool
-) -> PlanRow:
+def make_plan_row(label: str, simulator: RoundSimulator, steps: int, baseline: float, buffers: float) -> PlanRow:
     """Predict a run of `steps` steps. `buffers` is the bytes per device that the strategy keeps.
 
-    `baseline` is the seconds that one worker needs for the same examples. With `curves`, the row also has the
-    utilization at other bandwidths.
+    `baseline` is the seconds that one worker needs for the same examples.
     """
     topology, step = simulator.topology, simulator.step
     cost, gpu = simulator.measure_step(), topology.cluster.nodes.accelerator
@@ -28,7 +25,7 @@ def make_plan_row(
             "of steps in a round."
         )
     utilization, memory = step.seconds / cost.seconds, replace(step.memory, reserved=buffers)
-    row = PlanRow(
+    return PlanRow(
         label,
         step_seconds=cost.seconds,
         total_seconds=steps * cost.seconds,
@@ -46,12 +43,17 @@ def make_plan_row(
             "optimizer state": memory.optimizer,
             "activations": memory.activations,
             "strategy buffers": buffers,
+            "runtime and fragmentation": memory.overhead,
         },
+        layout=step.layout.describe(),
     )
-    return _add_curve(row, simulator, cost) if curves and topology.workers > 1 and cost.sent > 0 else row
 
 
-def _add_curve(row: PlanRow, simulator: RoundSimulator, cost: Cost) -> PlanRow:
+def add_curve(row: PlanRow, simulator: RoundSimulator, steps: int) -> PlanRow:
+    """Return the `row` of a run of `steps` steps with the utilization at other bandwidths, if it sends anything."""
+    if not (row.step_seconds and row.bytes_between_workers):
+        return row
+    cost = Cost(row.step_seconds, row.bytes_between_workers / steps, (row.bytes_between_sites or 0.0) / steps)
     topology, compute = simulator.topology, simulator.step.seconds
     bandwidth, target = topology.link.bandwidth, compute / TARGET_UTILIZATION
     if cost.between_sites:

@@ -1,6 +1,7 @@
 """The text of a plan: its setting, table and notes. `print(plan)`, `anabranch plan` and the HTML report share it."""
 
-from anabranch.planning.figures import PlanFigures, PlanRow
+from anabranch.planning.commands import name_commands, wrap_command
+from anabranch.planning.figures import PlanFigures, PlanRow, rank_row
 from anabranch.utils.formatting import (
     COLUMNS,
     format_bit_rate,
@@ -29,12 +30,56 @@ _HOUR, _DAY, _YEAR = 3600, 86400, 365.25 * 86400
 
 
 def format_plan(plan: PlanFigures) -> str:
-    """Return the setting, table, conclusion and notes of `plan` as lines of at most 80 characters."""
+    """Return the setting, conclusion, tables, notes and commands of `plan`, in lines of 80 characters."""
     setting = [line for sentence in describe_setting(plan) for line in wrap_lines(sentence, COLUMNS)]
     notes = [line for note in list_notes(plan) for line in wrap_lines(note, COLUMNS, "- ")]
-    conclusion = wrap_lines(f"{describe_fastest(plan)} {_describe_near_tie(plan)}", COLUMNS, rest="")
+    conclusion = wrap_lines(f"{describe_best(plan)} {describe_alternative(plan)}", COLUMNS, rest="")
     table = format_table(make_headers(plan), [make_cells(plan, row) for row in plan.rows], width=COLUMNS)
-    return "\n".join([*setting, "", *table, "", *conclusion, "", *notes])
+    headers, cells = make_loss_table(plan)
+    losses = format_table(headers, cells, width=COLUMNS) if cells else []
+    parts = setting, conclusion, losses, table, notes, format_commands(find_best(plan))
+    return "\n\n".join("\n".join(part) for part in parts if part)
+
+
+def format_commands(row: PlanRow | None) -> list[str]:
+    """Return the commands of `row` as lines of a shell, each after a comment that says where it runs."""
+    lines = []
+    for name, command in name_commands(row.commands if row else ()).items():
+        place = "on a machine that all sites can reach" if name == "coordinator" else name.replace("site-", "at site ")
+        nodes = ", on each node, with FIRST_NODE set to the first" * ("--nnodes" in command)
+        lines += [f"# {'to train' if name == 'train' else place}{nodes}", *wrap_command(command, COLUMNS - 2)]
+    return lines
+
+
+def make_loss_table(plan: PlanFigures) -> tuple[list[str], list[list[str]]]:
+    """Return the headers and the rows of the table of losses and costs. A plan of format 1 has no rows."""
+    rows = [row for row in plan.rows if row.gpu_hours is not None]
+    has_price = any(row.cost is not None for row in rows)
+    hours = "process-hours" if plan.device == "CPU" else "GPU-hours"
+    headers = ["strategy", "loss penalty", "time to equal loss", "range", hours, *["cost"] * has_price]
+    return headers, [
+        [
+            row.strategy,
+            _UNKNOWN if row.loss_penalty is None else f"{row.loss_penalty:+.1%}" if row.loss_penalty else "0",
+            _format_time_to_loss(row.equal_loss_seconds) if row.equal_loss_range else _UNKNOWN,
+            _format_range(row),
+            *(_format_amount(amount or 0.0) for amount in (row.gpu_hours, *[row.cost] * has_price)),
+        ]
+        for row in rows
+    ]
+
+
+def _format_time_to_loss(seconds: float | None) -> str:
+    return "never" if seconds is None else format_long_duration(seconds)
+
+
+def _format_range(row: PlanRow) -> str:
+    low, high = map(_format_time_to_loss, row.equal_loss_range or (None, None))
+    return "" if low == high else f"{low.removesuffix(' ' + high.rpartition(' ')[2])} to {high}"
+
+
+def _format_amount(amount: float) -> str:
+    return f"{amount:,.0f}" if amount >= 100 else format_three_digits(amount)
 
 
 def describe_setting(plan: PlanFigures) -> list[str]:
@@ -75,32 +120,39 @@ def make_cells(plan: PlanFigures, row: PlanRow) -> list[str]:
     ]
 
 
-def find_fastest(plan: PlanFigures) -> PlanRow | None:
-    """Return the row with the least total time among those that may fit in memory, or None if there is none."""
+def find_best(plan: PlanFigures) -> PlanRow | None:
+    """Return the row that reaches equal loss first, or else the fastest, among those that may fit in memory."""
     rows = [row for row in plan.rows if row.total_seconds is not None and row.fits is not False]
-    return min(rows, key=lambda row: row.total_seconds or 0.0, default=None)
+    return min(rows, key=rank_row, default=None)
 
 
-def describe_fastest(plan: PlanFigures) -> str:
-    """Return a sentence that names the strategy that finishes the budget first."""
-    row = find_fastest(plan)
+def describe_best(plan: PlanFigures) -> str:
+    """Return a sentence that names the strategy of `find_best`."""
+    row = find_best(plan)
     if row is None or row.total_seconds is None:
         if any(row.fits is False for row in plan.rows):
             return f"No strategy fits in the memory of a {get_device_kind(plan)}."
         return "No strategy could be planned."
+    if row.equal_loss_seconds and sum(other.equal_loss_seconds is not None for other in plan.rows) > 1:
+        return f"{row.strategy} reaches equal loss first, in {format_long_duration(row.equal_loss_seconds)}."
     speedup = ""
     if row.speedup is not None and plan.workers > 1:
         speedup = f", a speed-up of {format_three_digits(row.speedup)} on {format_count(plan.workers, 'worker')}"
-    first = " first," if sum(other.total_seconds is not None for other in plan.rows) > 1 else ""
+    others = [other.total_seconds for other in plan.rows if other is not row and other.total_seconds]
+    first = " first," if others and row.total_seconds <= min(others) else ""
     return f"{row.strategy} finishes the steps{first} in {format_long_duration(row.total_seconds)}{speedup}."
 
 
-def _describe_near_tie(plan: PlanFigures) -> str:
-    """Return a sentence if ordinary data parallelism is nearly as fast as the fastest strategy, and otherwise ""."""
-    fastest, plain = find_fastest(plan), next((row for row in plan.rows if row.strategy == "allreduce"), None)
-    if not (fastest and fastest.total_seconds and plain and plain.total_seconds) or plain.fits is False:
+def describe_alternative(plan: PlanFigures) -> str:
+    """Return a sentence on a faster strategy of unknown loss, or on plain allreduce if it is nearly as good, or ""."""
+    if (best := find_best(plan)) is None:
         return ""
-    if plain is fastest or plain.total_seconds > (1 + _NEAR_TIE) * fastest.total_seconds:
+    seconds, rows = rank_row(best)[2], [row for row in plan.rows if row is not best and not rank_row(row)[0]]
+    unknown = min((row for row in rows if not row.equal_loss_range), key=rank_row, default=None)
+    if unknown and (1 + _NEAR_TIE) * (total := rank_row(unknown)[2]) < seconds:
+        return f"{unknown.strategy} finishes the steps in {format_long_duration(total)}, but its loss is unknown."
+    plain = next((row for row in rows if row.strategy == "allreduce"), None)
+    if plain is None or rank_row(plain)[2] > (1 + _NEAR_TIE) * seconds:
         return ""
     return f"Plain allreduce is within {_NEAR_TIE:.0%} of that, so there is little to gain from another strategy."
 
@@ -117,7 +169,7 @@ def list_notes(plan: PlanFigures) -> list[str]:
     utilization = (
         f"Utilization (util.) is the step time of a worker alone, {format_duration(plan.compute_seconds)}, divided by "
         "the step time with the strategy. The speed-up is over one worker with the same budget. Traffic is the total "
-        "of the whole run."
+        "of the whole run. Equal loss is that of data parallelism after the budget."
     )
     if plan.device_memory:
         utilization += f" A {get_device_kind(plan)} has {format_capacity(plan.device_memory)}."

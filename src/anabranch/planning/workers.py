@@ -1,18 +1,19 @@
 """The defaults of a plan: the global batch, the size of a worker and the layout inside it."""
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.planning.layout_search import choose_layout
+from anabranch.planning.layout_search import choose_layout, choose_train_layout
 from anabranch.planning.topology import Topology
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.parallelism import StepEstimate
 from anabranch.simulation.profiles import ModelProfile
 
 MAX_DEFAULT_WORKERS = 8  # The number of replicas in Douillard et al. 2023.
+_SPLITS = ("tensor", "pipeline", "context")
 _EXAMPLES_PER_DEVICE, _SEQUENCES_PER_CORE = 32, 8
 _RESERVED_BYTES = 12  # Per parameter: global weights, outer momentum and a compression residual in float32.
 
@@ -30,8 +31,36 @@ def choose_global_batch(profile: ModelProfile, cluster: Cluster, devices: int) -
     return devices * max(1, round(tokens / (profile.sequence_length * devices)))
 
 
+def find_layout(
+    profile: ModelProfile,
+    topology: Topology,
+    batch: int,
+    fixed: Mapping[str, Any],
+    reserved: float = 0.0,
+    *,
+    for_train: bool = True,
+) -> StepEstimate:
+    """Return the fastest step that `train` executes, or if none fits, or without `for_train`, the fastest of all.
+
+    `batch` is the global one, and `reserved` is the bytes per device that a strategy needs.
+    """
+    if batch % topology.workers:
+        raise UsageError(
+            f"{flag('global_batch')} {batch} cannot be divided among {topology.workers} workers. Use a multiple."
+        )
+    worker = profile, topology.cluster, topology.size, batch // topology.workers
+    step = choose_train_layout(*worker, reserved, fixed) if for_train else None
+    return step if step and step.fits else choose_layout(*worker, reserved_bytes=reserved, **fixed)
+
+
 def divide_cluster(
-    profile: ModelProfile, cluster: Cluster, workers: int | None, batch: int | None, fixed: Mapping[str, Any]
+    profile: ModelProfile,
+    cluster: Cluster,
+    workers: int | None,
+    batch: int | None,
+    fixed: Mapping[str, Any],
+    *,
+    for_train: bool = True,
 ) -> tuple[Topology, int, StepEstimate]:
     """Divide `cluster` into workers, and return them, the global batch and the fastest step of a worker.
 
@@ -39,25 +68,17 @@ def divide_cluster(
     holds the model and leaves at most `MAX_DEFAULT_WORKERS` workers. On CPUs it is one process per node, or per core of
     the only node. `fixed` holds the fields of the `WorkerLayout` that the user has set.
     """
-    topologies = _list_topologies(cluster, workers, fixed.get("tensor", 1) * fixed.get("pipeline", 1))
+    topologies = _list_topologies(cluster, workers, math.prod(fixed.get(key, 1) for key in _SPLITS))
     batch = batch or choose_global_batch(profile, cluster, topologies[0].workers * topologies[0].size)
 
-    def estimate(topology: Topology, reserved: float) -> StepEstimate:
-        if batch % topology.workers:
-            raise UsageError(
-                f"{flag('global_batch')} {batch} cannot be divided among {topology.workers} workers. Use a multiple."
-            )
-        share = batch // topology.workers
-        return choose_layout(profile, cluster, topology.size, share, reserved_bytes=reserved, **fixed)
-
-    chosen = topologies[-1]
-    for topology in topologies[:-1]:
-        reserved = _RESERVED_BYTES * profile.trainable_parameters / topology.size
+    for chosen in topologies[:-1]:
+        reserved = _RESERVED_BYTES * profile.trainable_parameters / chosen.size
         with suppress(UsageError):  # A larger worker may divide the batch, or have room for the fixed layout.
-            if estimate(topology, reserved).fits:
-                chosen = topology
+            if find_layout(profile, chosen, batch, fixed, reserved, for_train=for_train).fits:
                 break
-    step = estimate(chosen, 0)
+    else:
+        chosen = topologies[-1]
+    step = find_layout(profile, chosen, batch, fixed, for_train=for_train)
     if not step.fits and fixed.keys() <= {"dtype"}:  # The user's own layout gets rows that do not fit.
         needed, capacity = step.memory.total / 1e9, step.memory.capacity / 1e9
         raise UsageError(
@@ -65,29 +86,6 @@ def divide_cluster(
             f"{capacity:,.0f} GB. Use more GPUs, or fewer workers or sites."
         )
     return chosen, batch, step
-
-
-def make_room(
-    profile: ModelProfile,
-    topology: Topology,
-    batch: int,
-    fixed: Mapping[str, Any],
-    step: StepEstimate,
-    buffers: Iterable[float],
-) -> StepEstimate:
-    """Return `step`, or a slower one that leaves room for more of the strategies' `buffers` (bytes per GPU)."""
-    for size in sorted(set(buffers), reverse=True):
-        if _fits(step, size):
-            break
-        share = batch // topology.workers
-        smaller = choose_layout(profile, topology.cluster, topology.size, share, reserved_bytes=size, **fixed)
-        if smaller.fits:
-            return smaller
-    return step
-
-
-def _fits(step: StepEstimate, reserved: float) -> bool:
-    return replace(step.memory, reserved=reserved).fits
 
 
 def _list_topologies(cluster: Cluster, workers: int | None, model_parallel: int) -> list[Topology]:
@@ -109,6 +107,7 @@ def _list_topologies(cluster: Cluster, workers: int | None, model_parallel: int)
     if gpus // counts[-1] % model_parallel:
         raise UsageError(
             f"The {gpus // counts[-1]} GPUs of a worker cannot be divided into replicas of {model_parallel}. Change "
-            f"{flag('tensor_parallel')} or {flag('pipeline_parallel')} so that their product divides that number."
+            f"{flag('tensor_parallel')}, {flag('pipeline_parallel')} or {flag('context_parallel')} so that their "
+            "product divides that number."
         )
     return [Topology(cluster, count, gpus // count) for count in counts]

@@ -16,7 +16,8 @@ def with_allreduce(cluster: Cluster, mode: AllreduceMode) -> Cluster:
         return cluster
     library = get_allreduce(cluster)
     if mode == "native" and library in ("nccl", "gloo", "mpi"):
-        return cluster
+        is_far = cluster.network.between_sites is not None  # The library then also crosses that link.
+        return replace(cluster, network=replace(cluster.network, long_links=False)) if is_far else cluster
     if cluster.nodes.accelerator is not None:
         notice(f"{flag('allreduce', mode)} does not change the times on {cluster.name}, whose GPUs use {library}.")
         return cluster

@@ -11,6 +11,7 @@ _DTYPES = {
 }
 # The dtype that a GPU computes in if it lacks another one.
 _FALLBACKS = {"fp8": "bfloat16", "bfloat16": "float16", "float16": "float32", "tf32": "float32"}
+_AFTER_ECC = 15 / 16  # GDDR memory keeps its error-correcting codes in the capacity that the data sheet states.
 
 
 @dataclass(frozen=True)
@@ -73,14 +74,14 @@ class Accelerator:
 
 
 def _sheet(
-    name: str, gigabytes: int, bandwidth: int, nvlink: int | None, pcie: int, *rates: float | None
+    name: str, gigabytes: float, bandwidth: int, nvlink: int | None, pcie: int, *rates: float | None
 ) -> Accelerator:
     """Create a data sheet from GB, GB/s, and TFLOP/s in the order of the fields. A GB of GPU memory is 2^30 bytes."""
     float32, *others = (rate and rate * 1e12 for rate in rates)
     assert float32 is not None
     return Accelerator(
         name,
-        float(gigabytes << 30),
+        gigabytes * 2.0**30,
         bandwidth * 1e9,
         float32,
         **dict(zip(("tf32", "float16", "bfloat16", "fp8", "float64"), others, strict=True)),
@@ -103,11 +104,13 @@ ACCELERATORS = (
     _sheet("H100 SXM 80 GB", 80, 3350, 450, 63, 67, 494.5, 989, 989, 1979, 67),
     _sheet("H100 PCIe 80 GB", 80, 2000, None, 63, 51, 378, 756, 756, 1513, 51),
     _sheet("H200 SXM 141 GB", 141, 4800, 450, 63, 67, 494.5, 989, 989, 1979, 67),
+    _sheet("B200 SXM 180 GB", 179, 8000, 900, 63, 75, 1125, 2250, 2250, 4500, None),
+    _sheet("MI300X 192 GB", 192, 5300, 448, 63, 163.4, 653.7, 1307, 1307, 2615, None),
     _sheet("RTX 4090 24 GB", 24, 1008, None, 31, 82.6, None, 165.2, 165.2, 330.3, None),
-    _sheet("A10 24 GB", 24, 600, None, 31, 31.2, 62.5, 125, 125, None, 1),
-    _sheet("L40S 48 GB", 48, 864, None, 31, 91.6, 183, 362, 362, 733, 1.4),
-    _sheet("L4 24 GB", 24, 300, None, 31, 30.3, 60, 121, 121, 242.5, 0.5),
-    _sheet("T4 16 GB", 16, 320, None, 16, 8.1, None, 65, None, None, None),
+    _sheet("A10 24 GB", 24 * _AFTER_ECC, 600, None, 31, 31.2, 62.5, 125, 125, None, 1),
+    _sheet("L40S 48 GB", 48 * _AFTER_ECC, 864, None, 31, 91.6, 183, 362, 362, 733, 1.4),
+    _sheet("L4 24 GB", 24 * _AFTER_ECC, 300, None, 31, 30.3, 60, 121, 121, 242.5, 0.5),
+    _sheet("T4 16 GB", 16 * _AFTER_ECC, 320, None, 16, 8.1, None, 65, None, None, None),
 )
 
 
@@ -134,5 +137,5 @@ def _parse_name(name: str) -> tuple[str, str | None, int | None]:
     """Split the name of a GPU into its model, its form factor and its GB of memory."""
     text = re.sub(r"[-_,()]", " ", name.lower())
     size, form = re.search(r"\b(\d+) ?g(?:i?b)?\b", text), re.search("sxm|pcie", text)
-    noise = r"\b\d+ ?g(?:i?b)?\b|sxm\d?|pcie|hbm\w*|nvlink|nvidia|tesla|geforce|[rg]tx|\s"
+    noise = r"\b\d+ ?g(?:i?b)?\b|sxm\d?|pcie|hbm\w*|nvlink|nvidia|amd|instinct|tesla|geforce|[rg]tx|\s"
     return re.sub(noise, "", text), form[0] if form else None, int(size[1]) if size else None

@@ -425,6 +425,8 @@ def get_collective_cost(
         cluster, operation, near_size, local, half_precision=half_precision, sharing=sharing._replace(sites=1)
     )
     network = get_site_network(cluster, local, sharing)
+    if long_links.is_long(network, get_internode_link(network), between_sites=True):
+        network = replace(network, allreduce="ordered")
     far = _price(network, (), operation, far_size, Shape(sites, sites, 1), half_precision=half_precision)
     algorithm = f"{near.algorithm}, and {far.algorithm} between sites" if near.algorithm else far.algorithm
     seconds = near.seconds + far.seconds - network.interface_latency  # It is one call.

@@ -130,7 +130,7 @@ class Network:
         transport: Protocol between the nodes of a site. Sites always use TCP between them.
         between_sites: Link between two sites. All nodes of a site share its bandwidth, in each direction.
         long_links: Whether a link with a round trip of 5 ms or more is priced as Anabranch's transport for long links
-            uses it. This applies to the "ordered" allreduce on CPUs.
+            uses it. This applies to the "ordered" allreduce on CPUs, and between sites also to NCCL and Gloo.
     """
 
     inside: Link

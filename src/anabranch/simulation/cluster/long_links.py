@@ -16,9 +16,10 @@ EFFICIENCY = 0.88
 """The fraction of a long link's nominal rate that TCP achieves, as it keeps probing for that rate."""
 
 
-def is_long(network: Network, link: Link) -> bool:
-    """Return whether the transport for long links runs on `link` of `network`."""
-    return network.long_links and network.allreduce == "ordered" and bool(choose_connections(2 * link.latency))
+def is_long(network: Network, link: Link, *, between_sites: bool = False) -> bool:
+    """Return whether the transport for long links runs on `link` of `network`. NCCL and Gloo stay inside a site."""
+    is_ours = network.allreduce == "ordered" or (between_sites and network.allreduce in ("nccl", "gloo"))
+    return network.long_links and is_ours and bool(choose_connections(2 * link.latency))
 
 
 def slow_down(link: Link) -> Link:

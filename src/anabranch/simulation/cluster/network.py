@@ -110,9 +110,12 @@ class NetworkState:
         leg = self._transmit(size, source, to, now, ready)
         return _transfer(now, leg.queued, leg.end)
 
-    def is_long(self, source: int, to: int) -> bool:
+    def is_long(self, source: int, to: int, *, on_gpus: bool) -> bool:
         """Return whether two ranks use the transport for long links."""
-        return self._node(source) != self._node(to) and long_links.is_long(self._network, self._link(source, to))
+        is_far = self._get_site(source) != self._get_site(to)
+        if self._node(source) == self._node(to) or (on_gpus and not is_far):
+            return False
+        return long_links.is_long(self._network, self._link(source, to), between_sites=is_far)
 
     def one_sided(self, operation: str, size: int, caller: int, owner: int, now: float, ready: float) -> Transfer:
         """Simulate a one-sided (RMA) operation in which rank `caller` accesses the memory of rank `owner`.
@@ -347,17 +350,17 @@ class NetworkLinks:
 
     def is_long(self, one: int, other: int) -> bool:
         """Return whether two ranks use the transport for long links."""
-        return self._costs.cluster.nodes.accelerator is None and self._state.is_long(one, other)
+        return self._state.is_long(one, other, on_gpus=self._costs.cluster.nodes.accelerator is not None)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         """Simulate sending `size` bytes from rank `source` to rank `to`, as a message or a one-sided operation.
 
         A lost message leaves when it is retransmitted.
         """
-        if self._costs.cluster.nodes.accelerator:
-            size = round(size / self._get_gpu_efficiency(source, to))
-        elif self._state.is_long(source, to):
+        if self.is_long(source, to):
             size = round(size / long_links.EFFICIENCY)
+        elif self._costs.cluster.nodes.accelerator:
+            size = round(size / self._get_gpu_efficiency(source, to))
         ready = now + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)

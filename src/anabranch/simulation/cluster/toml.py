@@ -125,6 +125,9 @@ def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, 
     current = cluster_from_tables(dump_dataclass(cluster), cluster.name)
     augmentation = current.augmentation if augmented else stored.augmentation
     stored, current = with_saved_prices(stored, content), with_saved_prices(current, content)
+    if (gpu := stored.nodes.accelerator) and current.nodes.accelerator:  # Its memory has no effect on a simulation.
+        gpu = replace(gpu, memory=current.nodes.accelerator.memory)
+        stored = replace(stored, nodes=replace(stored.nodes, accelerator=gpu))
     return replace(stored, about="") == replace(current, about="", augmentation=augmentation)
 
 

@@ -40,7 +40,9 @@ class Hardware:
         """Return the seconds of one pass over `examples` examples."""
         flops, traffic = work.flops * examples, work.traffic * examples
         if self.gpu:
-            return time_kernels(self.gpu, flops, traffic + work.weights, dtype, work.kernels)
+            wide = work.attention * examples * (dtype == "fp8")
+            seconds = time_kernels(self.gpu, flops - wide, traffic + work.weights, dtype, work.kernels)
+            return seconds + time_kernels(self.gpu, wide, 0, "bf16") if wide else seconds
         # A core's speeds count a weight once per step, in which the passes move it 3 times.
         speed, size = self._get_speed(dtype), DTYPE_BYTES[dtype]
         activations, weights = traffic / size / self._moves, work.weights / size / 3
@@ -71,6 +73,13 @@ class Hardware:
                 self.cluster, operation, nbytes, ranks, per_node, concurrent=groups, sites=1
             )
         return self._collectives[key]
+
+    def time_all_to_all(self, nbytes: float, ranks: int, stride: int) -> float:
+        """Return the seconds in which every `stride`-th device deals `nbytes` out to `ranks` such devices."""
+        near = max(1, min(ranks, self.per_node // stride))
+        inside = self.time_collective("reduce_scatter", nbytes, near, stride)
+        far = self.time_send(nbytes * (1 - near / ranks), self.per_node, ranks * stride) if near < ranks else 0.0
+        return max(inside, far)
 
     def time_send(self, nbytes: float, stage_gpus: int, gpus: int) -> float:
         """Return the seconds in which every device of a pipeline stage sends `nbytes` over the slowest boundary."""

@@ -15,7 +15,7 @@ DTYPE_BYTES = {"fp64": 8, "fp32": 4, "tf32": 4, "bf16": 2, "fp16": 2, "fp8": 2}
 
 @dataclass(frozen=True)
 class WorkerLayout:
-    """The parallelism inside one worker, which has `data * tensor * pipeline` GPUs.
+    """The parallelism inside one worker, which has `data * context * tensor * pipeline` GPUs.
 
     GPUs are assigned as in Megatron-LM: a tensor-parallel group has adjacent GPUs, and pipeline stages are farthest
     apart. On a cluster without accelerators, read "process" for "GPU".
@@ -30,14 +30,18 @@ class WorkerLayout:
             weights.
         microbatch: Examples that a replica processes in one pass. Gradients accumulate over the passes of a step.
             Default: the replica's whole batch, or 1 in a pipeline.
-        recomputation: Activations that the backward pass computes again. "selective" recomputes attention scores,
-            and "full" stores only the input of each layer.
+        recomputation: Activations that the backward pass computes again. "selective" recomputes attention scores, or
+            with fused attention all of a block but attention and every second matmul. "full" stores only the input of
+            each block.
         sequence_parallel: Whether a tensor-parallel group also splits normalization, dropout and residuals.
         overlap: Whether communication runs beside computation where the schedule allows it.
         dtype: Type of matmuls: "fp64", "fp32", "tf32", "bf16", "fp16" or "fp8". Types below 32 bits keep an fp32 copy
             of the weights in the optimizer.
-        gradient_dtype: Type in which gradients are stored and sent. Default: `dtype`.
+        gradient_dtype: Type in which gradients are stored and sent. Default: that of the weights.
         optimizer_states: Values that the optimizer keeps per parameter: 2 for Adam, 1 for SGD with momentum.
+        context: Number of GPUs that split each sequence. They hold the weights as data-parallel replicas do.
+        experts: Number of those replicas that split the experts of each layer.
+        autocast: Whether weights are kept and gathered in fp32 and cast for each matmul, as in `anabranch train`.
 
     Raises:
         UsageError: If a value is invalid, or the values do not work together.
@@ -56,9 +60,12 @@ class WorkerLayout:
     dtype: str = "bf16"
     gradient_dtype: str | None = None
     optimizer_states: int = 2
+    context: int = 1
+    experts: int = 1
+    autocast: bool = False
 
     def __post_init__(self) -> None:
-        for name in ("data", "tensor", "pipeline", "chunks", "microbatch"):
+        for name in ("data", "tensor", "pipeline", "chunks", "microbatch", "context", "experts"):
             value = getattr(self, name)
             if (value is not None or name != "microbatch") and not (isinstance(value, int) and value >= 1):
                 raise UsageError(f"A layout's '{name}' must be an integer of at least 1, got {value!r}.")
@@ -78,17 +85,27 @@ class WorkerLayout:
     @property
     def gpus(self) -> int:
         """The number of GPUs in the worker."""
-        return self.data * self.tensor * self.pipeline
+        return self.replicas * self.tensor * self.pipeline
+
+    @property
+    def replicas(self) -> int:
+        """The number of GPUs over which ZeRO shards a weight outside the experts."""
+        return self.data * self.context
+
+    @property
+    def weight_bytes(self) -> int:
+        """Bytes per weight, as it is stored and gathered."""
+        return max(self.value_bytes, 4 * self.autocast)
 
     @property
     def value_bytes(self) -> int:
-        """Bytes per weight or activation."""
+        """Bytes per activation."""
         return DTYPE_BYTES[self.dtype]
 
     @property
     def gradient_bytes(self) -> int:
         """Bytes per value of a gradient."""
-        return DTYPE_BYTES[self.gradient_dtype or self.dtype]
+        return DTYPE_BYTES[self.gradient_dtype] if self.gradient_dtype else self.weight_bytes
 
     @property
     def optimizer_bytes(self) -> int:
@@ -98,16 +115,20 @@ class WorkerLayout:
     def describe(self) -> str:
         """Return a short description, such as "data 4 (ZeRO-1) x tensor 2, microbatch 1, bf16"."""
         degrees = []
-        if self.data > 1:
+        if self.replicas > 1:
             degrees.append(f"data {self.data}" + (f" (ZeRO-{self.zero})" if self.zero else ""))
+        if self.context > 1:
+            degrees.append(f"context {self.context}")
         if self.tensor > 1:
             degrees.append(f"tensor {self.tensor}")
         if self.pipeline > 1:
             chunks = f", {self.chunks} chunks" if self.chunks > 1 else ""
             degrees.append(f"pipeline {self.pipeline} ({self.schedule}{chunks})")
         parts = [" x ".join(degrees) or "one device"]
+        if self.experts > 1:
+            parts.append(f"experts over {self.experts}")
         if self.microbatch is not None:
             parts.append(f"microbatch {self.microbatch}")
         if self.recomputation != "none":
             parts.append(f"{self.recomputation} recomputation")
-        return ", ".join([*parts, self.dtype])
+        return ", ".join([*parts, self.dtype + "-mixed" * (self.weight_bytes > self.value_bytes)])

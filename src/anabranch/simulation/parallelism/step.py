@@ -8,7 +8,7 @@ from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Cluster, checks
 from anabranch.simulation.parallelism.hardware import Hardware
 from anabranch.simulation.parallelism.layout import WorkerLayout
-from anabranch.simulation.parallelism.memory import MemoryEstimate, estimate_memory
+from anabranch.simulation.parallelism.memory import MemoryEstimate, count_held, estimate_memory
 from anabranch.simulation.parallelism.stages import Shard, Splitter, Stage
 from anabranch.simulation.profiles import ModelProfile
 
@@ -31,7 +31,7 @@ class StepEstimate:
         forward: Computation of all forward passes.
         backward: Computation of all backward passes, including recomputation and gradient accumulation.
         optimizer: The optimizer step.
-        tensor: Tensor-parallel collectives.
+        tensor: Collectives inside the layers, for tensor, context and expert parallelism.
         pipeline: Waiting for sends between stages.
         bubble: Waiting for the pipeline to fill and drain.
         data: Data-parallel collectives, as far as computation does not hide them, and waiting for the slowest replica.
@@ -116,7 +116,7 @@ class StepModel:
         self.profile, self.batch, self.speed, self.reserved = profile, batch, speed, reserved
         self.splitter, self.flops = Splitter(profile), profile.flops
         self.hardware = Hardware(cluster, self._count_moves())
-        self._scales: dict[str, float] = {}
+        self._scales: dict[tuple[str, bool], float] = {}
 
     def _count_moves(self) -> float | None:
         """Return the values that a step reads and writes per activation, or None if the model was not traced."""
@@ -146,7 +146,7 @@ class StepModel:
         slowest = max((times for times, _, _, _ in stages), key=sum)
         # A microbatch passes through all other stages before and after the slowest one is busy.
         bubble = (sum(sum(times) * count for times, _, _, count in stages) - sum(slowest)) / layout.chunks
-        lag = JITTER * math.sqrt(2 * math.log(layout.data)) * passes * (slowest.forward + slowest.backward)
+        lag = JITTER * math.sqrt(2 * math.log(layout.replicas)) * passes * (slowest.forward + slowest.backward)
         estimate = StepEstimate(
             replace(layout, microbatch=microbatch),
             forward=passes * slowest.forward,
@@ -179,12 +179,12 @@ class StepModel:
         measured = self.profile.measured_step
         if measured is None:
             return 1 / self.speed
-        if layout.dtype not in self._scales:
-            alone = WorkerLayout(dtype=layout.dtype, optimizer_states=layout.optimizer_states)
+        if (key := (layout.dtype, layout.autocast)) not in self._scales:
+            alone = WorkerLayout(dtype=layout.dtype, optimizer_states=layout.optimizer_states, autocast=layout.autocast)
             ((_, stage, _),) = self.splitter.split(alone)
             modeled = sum(map(sum, self._time_layers(stage, alone, measured.batch_size, 1, 1.0)))
-            self._scales[layout.dtype] = measured.seconds / (modeled + self._time_optimizer(stage, alone))
-        return self._scales[layout.dtype] / self.speed
+            self._scales[key] = measured.seconds / (modeled + self._time_optimizer(stage, alone))
+        return self._scales[key] / self.speed
 
     def _time_layers(
         self, stage: Stage, layout: WorkerLayout, microbatch: int, passes: int, scale: float
@@ -207,11 +207,16 @@ class StepModel:
         backward += again + hardware.time_traffic(3 * shard.trainable * layout.gradient_bytes * (1 - 1 / passes))
         # Sequence parallelism replaces each allreduce by a reduce-scatter and an allgather of the same volume.
         tensor = shard.allreduces * hardware.time_collective("allreduce", shard.output * microbatch, layout.tensor)
+        if layout.experts > 1 and shard.routed:  # to the experts and back
+            tensor += 2 * hardware.time_all_to_all(shard.routed * microbatch, layout.experts, layout.tensor)
+        # The backward pass gathers the keys and values again, and scatters their gradients.
+        context = hardware.time_collective("allgather", shard.key_values * microbatch, layout.context, layout.tensor)
         repeats = 2 if shard.recomputed is shard.forward else 1
-        return _Pass(length * scale * forward, length * scale * backward, length * tensor, length * tensor * repeats)
+        sends = tensor + context, (tensor + context) * repeats + context
+        return _Pass(length * scale * forward, length * scale * backward, length * sends[0], length * sends[1])
 
     def _time_optimizer(self, stage: Stage, layout: WorkerLayout) -> float:
-        values = sum(shard.trainable * length for shard, length in stage) / (layout.data if layout.zero else 1)
+        values = count_held(stage, layout, level=1, trainable=True, in_use=0)
         # Gradients are cleared, unscaled, measured for clipping and applied. Weights and state are read and written.
         traffic = 5 * layout.gradient_bytes + 2 * (layout.optimizer_bytes + layout.value_bytes)
         return self.hardware.time_update(values, traffic, layout.dtype)
@@ -225,7 +230,7 @@ class StepModel:
             stage[-1][0].output for position, stage, _ in self.splitter.split(layout) if position < stages - 1
         )
         send, latency = (
-            self.hardware.time_send(size, layout.data * layout.tensor, layout.gpus)
+            self.hardware.time_send(size, layout.replicas * layout.tensor, layout.gpus)
             for size in (nbytes / layout.tensor, 1)
         )
         gather = 0 if layout.sequence_parallel else self.hardware.time_collective("allgather", nbytes, layout.tensor)
@@ -240,35 +245,43 @@ class StepModel:
 
     def _time_data(self, stage: Stage, layers: list[_Pass], layout: WorkerLayout, passes: int) -> float:
         """Return the time by which data-parallel collectives lengthen the step."""
-        if layout.data == 1:
+        if layout.replicas == 1:
             return 0.0
-        gradients = [shard.trainable * length * layout.gradient_bytes for shard, length in stage]
-        weights = [shard.parameters * length * layout.value_bytes for shard, length in stage]
         forward = [times.forward + times.forward_tensor for times in layers]
         backward = [times.backward + times.backward_tensor for times in layers]
+        # Split experts have fewer replicas, which are farther apart.
+        groups = (layout.replicas, layout.tensor), (layout.replicas // layout.experts, layout.tensor * layout.experts)
 
-        def time_buckets(operation: str, sizes: list[float], bucket: float) -> tuple[list[float], float]:
-            """Return the seconds for each run of layers, and for one bucket."""
-            size = min(bucket, sum(sizes))
-            seconds = self.hardware.time_collective(operation, size, layout.data, layout.tensor)
-            return [seconds * part / size if part else 0.0 for part in sizes], seconds
+        def time_buckets(operation: str, size: int, bucket: float, *, trainable: bool) -> tuple[list[float], float]:
+            """Return the seconds for each run of layers, and for one bucket, with `size` bytes per value."""
+            runs, longest = [0.0] * len(stage), 0.0
+            for group, (ranks, stride) in enumerate(groups):
+                parts = [shard.split(trainable=trainable)[group] * length * size for shard, length in stage]
+                if nbytes := min(bucket, sum(parts)):
+                    seconds = self.hardware.time_collective(operation, nbytes, ranks, stride)
+                    runs = [run + seconds * part / nbytes for run, part in zip(runs, parts, strict=True)]
+                    longest = max(longest, seconds)
+            return runs, longest
 
         def expose(compute: list[float], sends: list[float], tail: float) -> float:
             return _time_exposed(compute, sends, tail) if layout.overlap else sum(sends)
 
         if layout.zero < 3:
             operation = "reduce_scatter" if layout.zero else "allreduce"
-            buckets = BUCKET_BYTES if layout.overlap else (math.inf,)
-            seconds = min(expose(backward, *time_buckets(operation, gradients, bucket)) for bucket in buckets)
+            seconds = min(
+                expose(backward, *time_buckets(operation, layout.gradient_bytes, bucket, trainable=True))
+                for bucket in (BUCKET_BYTES if layout.overlap else (math.inf,))
+            )
             if not layout.zero:
                 return seconds
-            updated = sum(gradients) * layout.value_bytes / layout.gradient_bytes
-            gather = self.hardware.time_collective("allgather", updated, layout.data, layout.tensor)
+            gather = sum(time_buckets("allgather", layout.weight_bytes, math.inf, trainable=True)[0])
             return seconds * (passes if layout.zero == 2 else 1) + gather
         # FSDP sends whole layers.
-        unit = max(BUCKET_BYTES[0], sum(weights) / sum(length for _, length in stage))
-        gathers, head = time_buckets("allgather", weights, unit)
-        reductions, tail = time_buckets("reduce_scatter", gradients, unit * layout.gradient_bytes / layout.value_bytes)
+        mean = sum(shard.parameters * length for shard, length in stage) / sum(length for _, length in stage)
+        unit = max(BUCKET_BYTES[0] / layout.weight_bytes, mean)
+        gathers, head = time_buckets("allgather", layout.weight_bytes, unit * layout.weight_bytes, trainable=False)
+        size = layout.gradient_bytes
+        reductions, tail = time_buckets("reduce_scatter", size, unit * size, trainable=True)
         both = [gather + reduction for gather, reduction in zip(gathers, reductions, strict=True)]
         return passes * (expose(forward, gathers, head) + expose(backward, both, tail))
 

@@ -22,6 +22,13 @@ class LayerProfile:
         stored_bytes: Bytes of activations that are kept for the backward pass.
         output_bytes: Bytes of the layer's output.
         shapes: Shapes of the trainable parameters, for compression methods that treat them as matrices.
+        is_block: Whether this is one of the model's repeated blocks, the unit of recomputation and of FSDP.
+        attention_flops: The part of `forward_flops` in fused attention.
+        key_value_bytes: Bytes of its keys and values, which context parallelism exchanges.
+        logits: Number of outputs that a cross-entropy over tokens normalizes.
+        experts: Number of experts, if the layer is a mixture of them.
+        expert_parameters: The part of `parameters` in those experts.
+        routed_bytes: Bytes that the router sends to them.
     """
 
     name: str
@@ -33,6 +40,13 @@ class LayerProfile:
     stored_bytes: float
     output_bytes: float
     shapes: tuple[tuple[int, ...], ...] = field(default=(), repr=False)
+    is_block: bool = False
+    attention_flops: float = 0.0
+    key_value_bytes: float = 0.0
+    logits: float = 0.0
+    experts: int = 0
+    expert_parameters: int = 0
+    routed_bytes: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -89,6 +103,11 @@ class ModelProfile:
     def trainable_parameters(self) -> int:
         """The number of values in the gradient."""
         return sum(layer.trainable_parameters for layer in self.layers)
+
+    @property
+    def experts(self) -> int:
+        """The number of experts in a layer, or 0 if the model is dense."""
+        return math.gcd(*(layer.experts for layer in self.layers))
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import torch
@@ -181,7 +181,14 @@ def _divide_counts(layer: LayerCount, examples: int) -> LayerProfile:
     forward, backward, traffic, stored, output = (total / examples for total in totals)
     sizes = sum(p.numel() for p in layer.parameters), sum(p.numel() for p in trained)
     shapes = tuple(tuple(parameter.shape) for parameter in trained)
-    return LayerProfile(layer.name, *sizes, forward, backward, traffic, stored, output, shapes)
+    return replace(
+        LayerProfile(layer.name, *sizes, forward, backward, traffic, stored, output, shapes),
+        attention_flops=layer.attention_flops / examples,
+        key_value_bytes=layer.key_value_bytes / examples,
+        experts=layer.experts,
+        expert_parameters=layer.expert_parameters,
+        routed_bytes=layer.routed_bytes / examples,
+    )
 
 
 @contextmanager

@@ -1,0 +1,119 @@
+"""The strategies of a plan: those that were asked for or compared, and the variants that a search tries."""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from anabranch.errors import UsageError
+from anabranch.optim import Rule
+from anabranch.planning.loss import CODECS, PERIODS
+from anabranch.planning.measured_steps import ComparedStrategy, MeasuredSteps
+from anabranch.strategies import PostLocal, Strategy
+from anabranch.strategies.declaration import declared_flags, get_capabilities
+from anabranch.strategies.parser import (
+    ParsedStrategy,
+    Strategies,
+    list_strategies,
+    parse_strategy,
+    repeated_strategy,
+    to_option_arguments,
+)
+from anabranch.utils.option_names import to_standard_name, to_standard_value
+from anabranch.utils.platforms import quote_argument
+
+SEARCHED = (
+    ("allreduce",),
+    ("allreduce --compress bf16",),
+    ("allreduce --compress powersgd",),
+    tuple(
+        f"diloco --every {period}{f' --compress {codec}' * (codec != CODECS[0])}"
+        for period in PERIODS
+        for codec in CODECS
+    ),
+    tuple(f"streaming-diloco --every {period}" for period in PERIODS),  # Its default is the smallest codec.
+)
+"""The variants of each row of a plan without given strategies, the most cautious first."""
+SGD = Rule("sgd")
+"""The optimizer of strategies that do not support AdamW."""
+
+_RULE = Rule("adamw", learning_rate=1e-3)
+_LOCAL_STEPS = PostLocal.every  # For strategies that by default synchronize once per epoch.
+
+
+def parse_strategies(strategies: Strategies) -> dict[str, ParsedStrategy]:
+    """Return the `strategies` by their labels."""
+    labeled = {}
+    for label, entry in list_strategies(strategies):
+        parsed = parse_strategy(entry)
+        parsed.reject_others()
+        if (name := label or parsed.label) in labeled:
+            raise repeated_strategy(name, strategies)
+        labeled[name] = parsed
+    return labeled
+
+
+def create_strategy(parsed: ParsedStrategy) -> Strategy:
+    """Create the strategy, for a long run without epochs."""
+    try:
+        strategy = parsed.make(_RULE)
+    except UsageError:  # Some strategies support only SGD. Any other error is raised again.
+        strategy = parsed.make(SGD)
+    adapted: Strategy = _adapt_defaults(strategy)
+    return adapted
+
+
+def _adapt_defaults(strategy: Any) -> Any:
+    """Return `strategy` with the options that suit a long run without epochs."""
+    capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
+    exchange = capabilities.exchange
+    if exchange.content == "weights" and exchange.round_length == "epoch" and flags.get("every") == "every":
+        return replace(strategy, every=_LOCAL_STEPS)
+    return replace(strategy, local_after=0) if exchange.synchronous_epochs != 0 and "local_after" in flags else strategy
+
+
+def check_plannable(strategy: Strategy) -> None:
+    """Raise `UsageError` with the reason if the time of `strategy` depends on something that a plan lacks."""
+    capabilities = get_capabilities(strategy)
+    if capabilities.minimises:
+        raise UsageError("The length of its line search depends on the loss, which a plan does not compute.")
+    if capabilities.parts is not None:
+        raise UsageError("It trains groups of layers separately, which needs the model itself. Use simulate.")
+    if capabilities.sends_activations:
+        raise UsageError("It sends activations, which needs the model itself. Use simulate, or --push gradients.")
+    if capabilities.balances:
+        raise UsageError("It divides the examples by worker speed, which needs the data. Use simulate.")
+    if capabilities.kind is not None and not capabilities.prefetchable:
+        raise UsageError("Its batches are a fraction of the data, which a plan does not have. Use simulate.")
+
+
+def list_compared(measured: MeasuredSteps) -> dict[str, tuple[ParsedStrategy, ComparedStrategy]]:
+    """Return the strategies of a comparison by their labels, each with its own options and the period that it had."""
+    compared: dict[str, tuple[ParsedStrategy, ComparedStrategy]] = {}
+    for each in measured.strategies:
+        try:
+            parsed = parse_strategy(each.text)
+        except UsageError:  # an object, which only its name describes
+            continue
+        options = with_period(parsed, each.period).options
+        words = [word for name, value in options.items() for word in to_option_arguments(to_standard_name(name), value)]
+        parsed = parse_strategy(" ".join([to_standard_value("strategy", parsed.name), *map(quote_argument, words)]))
+        compared.setdefault(parsed.label, (parsed, each))
+    return compared
+
+
+def with_period(parsed: ParsedStrategy, period: int | None) -> ParsedStrategy:
+    """Return `parsed` with `period` as its option `every`, if it has that option and leaves it open."""
+    if not period or "every" in parsed.options or "every" not in parsed.capabilities.takes or parsed.user_strategy:
+        return parsed
+    words = (*parsed.words, "--every", str(period))
+    return replace(parsed, options={**parsed.options, "every": period}, words=words)
+
+
+def match_compared(parsed: ParsedStrategy, measured: MeasuredSteps) -> tuple[ParsedStrategy, ComparedStrategy | None]:
+    """Return the strategy of a comparison that equals `parsed`, which takes that one's period if it has none."""
+    for other, compared in list_compared(measured).values():
+        completed = with_period(parsed, compared.period)
+        with suppress(UsageError):  # The period may not suit its other options.
+            if create_strategy(completed) == create_strategy(other):
+                return completed, compared
+    return parsed, None

@@ -1,0 +1,211 @@
+"""The commands that run a planned job, and the shell and Slurm scripts that hold them."""
+
+import math
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields
+from typing import Any
+
+from anabranch.comm.compression import NONE
+from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS, choose_connections
+from anabranch.errors import UsageError
+from anabranch.models.transformer_shape import TransformerShape, lists_sizes, parse_parameter_count
+from anabranch.planning.figures import PlanFigures
+from anabranch.planning.topology import Topology
+from anabranch.simulation.parallelism import WorkerLayout
+from anabranch.simulation.profiles import ModelProfile
+from anabranch.strategies import Strategy
+from anabranch.strategies.declaration import declared_flags, get_capabilities
+from anabranch.strategies.parser import ParsedStrategy
+from anabranch.strategies.site_terms import describe_strategy
+from anabranch.training.config.model import ModelDescription
+from anabranch.utils.option_names import to_standard_value
+
+DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
+"""The placeholders for what a plan was not told."""
+TCP_WINDOW = 4 << 20
+"""The bytes that one connection carries per round trip, with Linux's default buffers."""
+
+_FIRST_NODE = "FIRST_NODE"
+_RENDEZVOUS = f'"${{{_FIRST_NODE}}}:29500"'
+_STANDALONE = "--standalone --local-addr 127.0.0.1"
+_DTYPES = {"bf16": "bf16-mixed", "fp32": "float32", "tf32": "tf32", "fp64": "float64"}
+_MAX_WARM_UP = 2000
+
+
+@dataclass(frozen=True)
+class Job:
+    """What the commands of all strategies share.
+
+    Attributes:
+        model: The model as `train` names it.
+        batch: Examples per step of one worker.
+        has_half_gradients: Whether the plan sends gradients in 16 bits.
+    """
+
+    model: str
+    topology: Topology
+    batch: int
+    steps: int
+    data: str | None
+    coordinator: str | None
+    has_half_gradients: bool
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether each worker starts on its own, as a site."""
+        topology = self.topology
+        is_far = topology.link_key == "between_sites" or choose_connections(2 * topology.link.latency)
+        return bool(is_far) and topology.workers > 1 and topology.per_node == 1
+
+    def count_connections(self) -> tuple[int, int]:
+        """Return the connections to each peer that a process opens by default, and those that fill the link."""
+        topology, round_trip = self.topology, 2 * self.topology.link.latency
+        if not self.has_sites:
+            return 0, 0
+        in_flight = min(topology.link.bandwidth, 1e15) * round_trip / (topology.size * (topology.workers - 1))
+        return choose_connections(round_trip, topology.workers), math.ceil(in_flight / TCP_WINDOW)
+
+    def make_commands(
+        self, parsed: ParsedStrategy, strategy: Strategy, layout: WorkerLayout, learning_rate: float | None = None
+    ) -> tuple[str, ...]:
+        """Return the command of the coordinator and those of the sites, or the one command for all nodes.
+
+        Raises:
+            UsageError: If `train` cannot run `strategy` on these workers.
+        """
+        topology, capabilities = self.topology, get_capabilities(strategy)
+        if parsed.user_strategy is not None:
+            raise UsageError("a strategy object has no name on the command line")
+        if capabilities.asynchronous:
+            raise UsageError("asynchronous strategies need a placement of their servers")
+        if topology.size > 1 and capabilities.exchange.needs_full_model:
+            raise UsageError("each GPU would need the full model")
+        options = [*self._list_strategy(parsed, strategy), *self._list_training(layout, learning_rate)]
+        folder, address = f"runs/{to_file_name(parsed.label)}", self.coordinator or COORDINATOR
+        if not self.has_sites:
+            nodes = -(-topology.workers // topology.per_node) * topology.span
+            if topology.workers % min(topology.per_node, topology.workers):
+                raise UsageError("the nodes would have unequal numbers of workers")
+            options += ["--workers", topology.workers, "--out", folder]
+            return (_launch(nodes, topology.workers * topology.size // nodes, options),)
+        try:
+            describe_strategy(strategy, "join")
+        except UsageError:
+            raise UsageError("sites that start separately do not support the strategy or its options") from None
+        chosen, needed = self.count_connections()
+        prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " * (needed > chosen > 0)
+        options += ["--join", address, "--min-replicas", topology.workers]
+        sites = (
+            [*options, "--site", f"{site}/{topology.workers}", "--out", f"{folder}-site-{site}"]
+            for site in range(topology.workers)
+        )
+        commands = (prefix + _launch(topology.span, topology.size // topology.span, site) for site in sites)
+        return shlex.join(["anabranch", "coordinator", "--listen", address]), *commands
+
+    def _list_strategy(self, parsed: ParsedStrategy, strategy: Strategy) -> Iterator[object]:
+        capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
+        # In this form a path may begin with a dash.
+        data = self.data or DATA
+        yield from [f"--data={data}"] if data.startswith("-") else ["--data", data]
+        yield from ("--model", self.model, "--strategy", to_standard_value("strategy", parsed.name), *parsed.words)
+        for name in ("every", "local_after"):  # `train` would choose these for the length of the data.
+            if name in flags and name not in parsed.options and (value := getattr(strategy, flags[name])) is not None:
+                yield from (f"--{name.replace('_', '-')}", value)
+        is_plain = capabilities.averages_gradients and capabilities.exchange.codec == NONE and "compress" in flags
+        if self.has_half_gradients and is_plain and "compress" not in parsed.options and self.topology.workers > 1:
+            yield from ("--compress", "bf16")
+
+    def _list_training(self, layout: WorkerLayout, learning_rate: float | None) -> Iterator[object]:
+        passes = count_passes(layout, self.batch)
+        yield from ("--batch-size", self.batch // passes, "--accumulate", passes, "--max-steps", self.steps)
+        yield from ("--dtype", _DTYPES[layout.dtype], "--optimizer", "adamw")
+        default: Any = 1e-3
+        with suppress(UsageError):
+            defaults = ModelDescription.parse(self.model).training_defaults
+            default = defaults.get("learning_rate", default) if defaults.get("optimizer") == "adamw" else default
+        yield from ("--learning-rate", f"{learning_rate or default:.3g}", "--schedule", "cosine")
+        yield from ("--warm-up-steps", min(self.steps // 20, _MAX_WARM_UP), "--clip-norm", 1)
+        yield from ("--device", "cuda") if self.topology.cluster.nodes.accelerator else ()
+        yield from ("--parallelism", "fsdp", "--model-parallel", layout.data) if layout.data > 1 else ()
+        yield from ("--recompute",) if layout.recomputation == "full" else ()
+
+
+def count_passes(layout: WorkerLayout, batch: int) -> int:
+    """Return the number of microbatches in a worker's step on `batch` examples."""
+    return math.ceil(math.ceil(batch / layout.data) / (layout.microbatch or batch))
+
+
+def name_model(model: Any, profile: ModelProfile) -> str | None:
+    """Return the `--model` with which `train` builds the planned model, a placeholder, or None if it cannot."""
+    is_text = isinstance(model, str)
+    is_sized = is_text and (lists_sizes(model) or parse_parameter_count(model) is not None)
+    if (sizes := profile.transformer) and (is_sized or isinstance(model, TransformerShape | int | float)):
+        shape = TransformerShape(**{size.name: getattr(sizes, size.name) for size in fields(TransformerShape)})
+        return str(shape) if str(shape) == str(sizes) else None  # It has no experts, windows or adapters.
+    if not (is_text or hasattr(model, "__fspath__")):
+        return MODEL
+    text = str(model) if ":" in str(model) or (re.fullmatch(r"[\w-]+", str(model)) and not sizes) else f"hf:{model}"
+    kind = text.partition(":")[0]
+    if kind not in ("hf", "gpt"):
+        return text
+    text = re.sub(r"(?<=[:,])context=\d+,?", "", text).rstrip(",:")
+    return f"{text}{',' if ':' in text else ':'}context={profile.sequence_length}"
+
+
+def _launch(nodes: int, per_node: int, options: Sequence[object]) -> str:
+    backend = "torch" if nodes * per_node > 1 else "single"  # Slurm would otherwise select MPI.
+    train = shlex.join(["anabranch", "train", *map(str, options), "--backend", backend, "--auto-resume"])
+    if nodes * per_node == 1:
+        return train
+    meeting = f"--nnodes {nodes} --rdzv-backend c10d --rdzv-endpoint {_RENDEZVOUS}" if nodes > 1 else _STANDALONE
+    return f"torchrun {meeting} --nproc-per-node {per_node} -m {train}"
+
+
+def to_file_name(label: str) -> str:
+    """Return a strategy's label as a part of a path."""
+    return re.sub(r"[^A-Za-z0-9]+", "-", label).strip("-")[:100] or "strategy"
+
+
+def name_commands(commands: Sequence[str]) -> dict[str, str]:
+    """Return `commands` by the machines that run them: "coordinator" and "site-0" and so on, or "train"."""
+    names = ["coordinator", *(f"site-{site}" for site in range(len(commands) - 1))] if commands[1:] else ["train"]
+    return dict(zip(names, commands, strict=False))
+
+
+def wrap_command(command: str, width: int) -> list[str]:
+    """Break `command` before its options, into lines that a shell joins again."""
+    lines: list[str] = []
+    for part in re.findall(r"""(?:'[^']*'|"[^"]*"|[^'" ]| (?!--))+""", command):
+        if lines and len(lines[-1]) + len(part) + 2 <= width:
+            lines[-1] += part
+        else:
+            lines.append(part)
+        lines[-1] += " "
+    return [
+        f"{'  ' * bool(n)}{line}\\" if n + 1 < len(lines) else f"{'  ' * bool(n)}{line[:-1]}"
+        for n, line in enumerate(lines)
+    ]
+
+
+def make_scripts(plan: PlanFigures) -> dict[str, str]:
+    """Return the text of each script of `plan`, by its path below the plan's directory."""
+    scripts, folders = {}, set[str]()
+    for number, row in enumerate(plan.rows):
+        folder = f"scripts/{to_file_name(row.strategy)}"
+        folders.add(folder := f"{folder}-{number}" if folder in folders else folder)
+        for name, command in name_commands(row.commands).items():
+            text = "\n".join(wrap_command(command, 100))
+            match = re.match(r"(?:env \S+ )?torchrun (?:--nnodes (\d+))?.*? --nproc-per-node (\d+)", command)
+            nodes, per_node = (int(match[1] or 1), int(match[2])) if match else (1, 1)
+            check = f': "${{{_FIRST_NODE}:?Set it to the first node, and run this on all {nodes} nodes}}"\n'
+            scripts[f"{folder}/{name}.sh"] = f"#!/bin/sh\n{check * (nodes > 1)}exec {text}\n"
+            if name == "coordinator":  # It must stay at a known address.
+                continue
+            resources = "--exclusive" if plan.device == "CPU" else f"--exclusive --gpus-per-node={per_node}"
+            first = f'{_FIRST_NODE}=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)\n' * (nodes > 1)
+            header = f"#!/bin/sh\n#SBATCH --nodes={nodes} --ntasks-per-node=1 {resources}\n"
+            scripts[f"{folder}/{name}.sbatch"] = f"{header}{first}exec srun {text}\n"
+    return scripts

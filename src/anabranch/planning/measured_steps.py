@@ -1,0 +1,94 @@
+"""The steps to a target that `compare` has measured, read from its `comparison.json`."""
+
+import math
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from anabranch.errors import UsageError, flag
+from anabranch.planning.loss import LossCost
+from anabranch.training.run_directory import read_json, unreadable_error
+from anabranch.utils.platforms import quote_argument
+
+
+@dataclass(frozen=True)
+class ComparedStrategy:
+    """One strategy of a comparison.
+
+    Attributes:
+        text: Its name and all its options, including some that are not its own, such as a learning rate.
+        period: Its steps between two synchronizations, if they were recorded.
+        learning_rate: Its tuned learning rate.
+        cost: Its steps to the target, relative to data parallelism.
+    """
+
+    text: str
+    period: int | None
+    learning_rate: float | None
+    cost: LossCost
+
+
+@dataclass(frozen=True)
+class MeasuredSteps:
+    """The `strategies` that ran on `workers` workers with `model`. Their costs are relative to `reference`."""
+
+    strategies: tuple[ComparedStrategy, ...]
+    workers: int
+    model: str
+    reference: str
+
+
+def read_measured_steps(comparison: Any) -> MeasuredSteps:
+    """Read a comparison, given its directory or the result of `anabranch.compare`."""
+    folder = getattr(comparison, "folder", comparison)
+    if not (isinstance(folder, str | os.PathLike) and (path := Path(folder, "comparison.json")).is_file()):
+        raise UsageError(
+            f"{flag('comparison')} needs the directory of a finished comparison, with its comparison.json, but got "
+            f"{str(folder)!r}. Run `anabranch compare` with --out, and without --timing-only."
+        )
+    remedy = "Run `anabranch compare` again."
+    content = read_json(path, remedy, keys=("terms", "results"))
+    if not (key := next((key for key in ("error", "loss") if f"target_{key}" in content), None)):
+        raise UsageError(f"{path} ranks by log-likelihood, and has no steps to a target. Remove {flag('comparison')}.")
+    try:
+        return _convert(content, key)
+    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+        raise unreadable_error(path, remedy) from error
+
+
+def _convert(content: Mapping[str, Any], key: str) -> MeasuredSteps:
+    terms, results = content["terms"], content["results"]
+    baseline, *candidates = terms["contenders"]
+    lengths = {
+        name: [_count_to_target(run, key, content[f"target_{key}"]) for run in result["runs"]]
+        for name, result in results.items()
+    }
+    plain = [each["name"] for each in candidates if each["strategy"] == "allreduce" and not each["options"]]
+    reference = next((name for name in (*plain, baseline["name"]) if math.inf not in lengths[name]), None)
+    if reference is None:
+        raise UsageError(
+            "Neither allreduce nor one process reached the target of the comparison with every seed, so there is "
+            "nothing to measure steps against. Compare with an easier target, or train for longer."
+        )
+    strategies = []
+    for candidate in candidates:
+        result, own = results[candidate["name"]], lengths[candidate["name"]]
+        ratios = [steps / other for steps, other in zip(own, lengths[reference], strict=True)]
+        cost = LossCost(None, fmean(own) / fmean(lengths[reference]), (min(ratios), max(ratios)))
+        if math.inf in own:
+            cost = LossCost(gap="the target of the comparison was missed")
+        text = " ".join([candidate["strategy"], *map(quote_argument, candidate["options"])])
+        strategies.append(ComparedStrategy(text, result.get("period"), result.get("learning_rate"), cost))
+    options = list(terms["options"])
+    model = options[options.index("--model") + 1] if "--model" in options else ""
+    return MeasuredSteps(tuple(strategies), int(candidates[-1]["workers"]), model, reference)
+
+
+def _count_to_target(run: Mapping[str, Any], key: str, target: float) -> float:
+    """Return the steps or epochs until `run` reached `target`. In both, all candidates see equally many examples."""
+    errors = [*run[f"{key}s"][:-1], run["final"]]
+    points = zip(run.get("steps") or range(1, len(errors) + 1), errors, strict=False)
+    return next((float(length) for length, error in points if error is not None and error <= target), math.inf)
