@@ -55,7 +55,7 @@ def test_command_prints_and_stores_the_plan_of_the_function(
         ([*BUDGET, "--cluster", "h200"], "pass --gpu h200"),
         ([*BUDGET, "--cluster", "rtx4090"], "pass --gpu rtx4090"),
         ([*BUDGET, "--gpu", "8"], "pass --gpus 8"),
-        ([*BUDGET, "--gpu", "b200"], "H200"),
+        ([*BUDGET, "--gpu", "b900"], "B200"),
         ([*BUDGET, "--cluster", "ethernet-10g", "--gpus", "64"], "--cluster h100 --bandwidth 10Gbit/s"),
         ([*BUDGET, "--cluster", "ethernet-10g", "--gpu", "a100"], "--cluster h100 --bandwidth 10Gbit/s"),
         ([*BUDGET, "--strategies", "dilocco"], "diloco"),

@@ -95,7 +95,7 @@ def test_plan_agrees_with_training_on_a_simulated_cpu():
 
 
 def test_traffic_time_and_memory_follow_from_the_algorithms() -> None:
-    plan = make_plan(["allreduce", "diloco --every 50"], bandwidth="1Gbit/s", latency=0)
+    plan = make_plan(["allreduce", "diloco --every 50"], bandwidth="1Gbit/s", latency=0, dtype="bf16")
     allreduce, diloco = plan.rows
     values = 2 * (4 - 1) * plan.parameters * plan.steps
     assert allreduce.bytes_between_sites == pytest.approx(2 * values, rel=1e-4)  # gradients in bfloat16
@@ -112,7 +112,7 @@ def test_workers_in_one_site_send_only_a_part_of_their_bytes_between_sites() -> 
 
 
 def test_overlap_hides_communication() -> None:
-    hidden, exposed = make_plan(["allreduce", "allreduce --no-overlap"], bandwidth="200Gbit/s", latency=1e-5).rows
+    hidden, exposed = make_plan(["allreduce --overlap", "allreduce"], bandwidth="200Gbit/s", latency=1e-5).rows
     assert (hidden.step_seconds or 0) < (exposed.step_seconds or 0)
 
 

@@ -34,7 +34,7 @@ def test_model_states_match_the_zero_paper(zero: int, size: float) -> None:
     profile = ModelProfile("7.5B", (replace(LAYER, parameters=5 * 10**6, trainable_parameters=5 * 10**6),) * 1500)
     memory = estimate(profile, data=64, zero=zero).memory
     gathered = 10**7 * (0, 0, 1, 3)[zero]  # one layer's gradient, and two layers' weights
-    assert memory.total - memory.activations - gathered == pytest.approx(7.5e9 * size)
+    assert memory.weights + memory.gradients + memory.optimizer - gathered == pytest.approx(7.5e9 * size)
     assert memory.fits == (zero > 0)
 
 

@@ -68,6 +68,7 @@ class LayerCount:
     experts: int = 0
     expert_parameters: int = 0
     routed_bytes: int = 0
+    matmul_bytes: int = 0
 
 
 class OperationCounter(TorchDispatchMode):
@@ -148,7 +149,8 @@ class OperationCounter(TorchDispatchMode):
         if outputs:
             layer = self.layers[-1]
             layer.forward_flops += flops
-            layer.traffic_bytes += self._count_bytes([*(reads or inputs), *outputs])
+            layer.traffic_bytes += (moved := self._count_bytes([*(reads or inputs), *outputs]))
+            layer.matmul_bytes += moved * bool(flops)
             if outputs[0].numel() > 1:  # Neither the loss nor a counter is a layer's output.
                 layer.output_bytes = self._count_bytes(outputs[:1])
 

@@ -130,6 +130,8 @@ def _list_families(model: StepModel, gpus: int, fixed: dict[str, Any]) -> Iterat
     divisors = [number for number in range(1, gpus + 1) if gpus % number == 0]
     has_attention = any(layer.attention_flops for layer in profile.layers)
     contexts = [n for n in divisors if n == 1 or (has_attention and (profile.sequence_length or 0) >= n * _MIN_TOKENS)]
+    if {"tensor", "pipeline"} <= fixed.keys() and gpus <= model.batch * fixed["tensor"] * fixed["pipeline"]:
+        contexts = [1]  # The user has named all the degrees that this batch needs.
     degrees = [
         (data, context, tensor, pipeline)
         for pipeline, tensor, context in product(

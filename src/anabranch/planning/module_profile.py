@@ -37,7 +37,7 @@ _ADDED: tuple[str, ...] = (
     "traffic_bytes",
     "stored_bytes",
 )
-_ADDED += ("attention_flops", "key_value_bytes", "expert_parameters", "routed_bytes")
+_ADDED += ("attention_flops", "key_value_bytes", "expert_parameters", "routed_bytes", "matmul_bytes")
 _SIZES_TOLERANCE = 0.01  # Biases and position embeddings are not part of `TransformerSizes`.
 
 
@@ -118,7 +118,15 @@ def _profile_pretrained(name: str, module: Any, example: Any, sequence_length: i
         AttentionInterface.register(_ATTENTION, _attend)
         config._attn_implementation = _ATTENTION
     profile = _trace(name, module, example, sequence_length)
-    return replace(profile, notes=notes + profile.notes)
+    return replace(profile, layers=tuple(map(_fuse_kernels, profile.layers)), notes=notes + profile.notes)
+
+
+def _fuse_kernels(layer: LayerProfile) -> LayerProfile:
+    """Return a block with the activations of `TransformerSizes`, which keeps about what its matmuls read and write."""
+    if not (layer.is_block and layer.attention_flops):
+        return layer
+    traffic, stored = min(layer.traffic_bytes, 2 * layer.matmul_bytes), min(layer.stored_bytes, layer.matmul_bytes)
+    return replace(layer, traffic_bytes=traffic, stored_bytes=stored)
 
 
 def _attend(_module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *_: Any, **options: Any) -> Any:

@@ -87,7 +87,7 @@ def describe_model(profile: ModelProfile, layout: WorkerLayout, cluster: Cluster
     if layout.dtype == "fp8":
         yield "Only matmuls run in fp8. The cost of scaling is not modeled."
     if profile.trainable_parameters < profile.parameters:
-        yield "Frozen weights are priced like the others. Quantization, offloading and a chunked loss are not modeled."
+        yield "Frozen weights are priced like the others. Quantization and offloading are not modeled."
     has_blocks = profile.transformer or any(layer.is_block for layer in profile.layers)
     if layout.recomputation == "selective" and not has_blocks:
         yield f"{profile.name} has no repeated blocks, so selective recomputation has no effect."

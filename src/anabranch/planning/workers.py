@@ -13,6 +13,7 @@ from anabranch.simulation.parallelism import StepEstimate
 from anabranch.simulation.profiles import ModelProfile
 
 MAX_DEFAULT_WORKERS = 8  # The number of replicas in Douillard et al. 2023.
+_LOSS_CHUNKS = 16
 _SPLITS = ("tensor", "pipeline", "context")
 _EXAMPLES_PER_DEVICE, _SEQUENCES_PER_CORE = 32, 8
 _RESERVED_BYTES = 12  # Per parameter: global weights, outer momentum and a compression residual in float32.
@@ -50,7 +51,11 @@ def find_layout(
         )
     worker = profile, topology.cluster, topology.size, batch // topology.workers
     step = choose_train_layout(*worker, reserved, fixed) if for_train else None
-    return step if step and step.fits else choose_layout(*worker, reserved_bytes=reserved, **fixed)
+    if not (step and step.fits):
+        step = choose_layout(*worker, reserved_bytes=reserved, **fixed)
+    if not step.fits and fixed.keys() <= {"dtype"} and profile.layers[-1].logits:  # Few loops do this unless they must.
+        step = choose_layout(*worker, reserved_bytes=reserved, loss_chunks=_LOSS_CHUNKS, **fixed)
+    return step
 
 
 def divide_cluster(

@@ -74,12 +74,16 @@ class Hardware:
             )
         return self._collectives[key]
 
-    def time_all_to_all(self, nbytes: float, ranks: int, stride: int) -> float:
-        """Return the seconds in which every `stride`-th device deals `nbytes` out to `ranks` such devices."""
+    def time_dispatch(self, nbytes: float, choices: float, ranks: int, stride: int) -> float:
+        """Return the seconds in which every `stride`-th device sends `nbytes` of tokens to experts on `ranks` devices.
+
+        Each token goes to `choices` experts, but only once to a node or a device that holds several of them.
+        """
         near = max(1, min(ranks, self.per_node // stride))
-        inside = self.time_collective("reduce_scatter", nbytes, near, stride)
-        far = self.time_send(nbytes * (1 - near / ranks), self.per_node, ranks * stride) if near < ranks else 0.0
-        return max(inside, far)
+        nodes, devices = (count * (1 - (1 - 1 / count) ** choices) for count in (ranks / near, ranks))
+        inside = self.time_collective("reduce_scatter", nbytes * devices, near, stride)
+        leaving = nbytes * nodes * (1 - near / ranks)
+        return max(inside, self.time_send(leaving, self.per_node, ranks * stride)) if leaving else inside
 
     def time_send(self, nbytes: float, stage_gpus: int, gpus: int) -> float:
         """Return the seconds in which every device of a pipeline stage sends `nbytes` over the slowest boundary."""

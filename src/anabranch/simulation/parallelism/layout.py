@@ -42,6 +42,7 @@ class WorkerLayout:
         context: Number of GPUs that split each sequence. They hold the weights as data-parallel replicas do.
         experts: Number of those replicas that split the experts of each layer.
         autocast: Whether weights are kept and gathered in fp32 and cast for each matmul, as in `anabranch train`.
+        loss_chunks: Number of parts of a microbatch for which the logits and the loss are computed in turn.
 
     Raises:
         UsageError: If a value is invalid, or the values do not work together.
@@ -63,9 +64,10 @@ class WorkerLayout:
     context: int = 1
     experts: int = 1
     autocast: bool = False
+    loss_chunks: int = 1
 
     def __post_init__(self) -> None:
-        for name in ("data", "tensor", "pipeline", "chunks", "microbatch", "context", "experts"):
+        for name in ("data", "tensor", "pipeline", "chunks", "microbatch", "context", "experts", "loss_chunks"):
             value = getattr(self, name)
             if (value is not None or name != "microbatch") and not (isinstance(value, int) and value >= 1):
                 raise UsageError(f"A layout's '{name}' must be an integer of at least 1, got {value!r}.")
@@ -91,6 +93,11 @@ class WorkerLayout:
     def replicas(self) -> int:
         """The number of GPUs over which ZeRO shards a weight outside the experts."""
         return self.data * self.context
+
+    @property
+    def gathers_each_pass(self) -> bool:
+        """Whether weights are gathered for every microbatch. A pipeline gathers them once per step."""
+        return self.zero == 3 and self.pipeline == 1
 
     @property
     def weight_bytes(self) -> int:
@@ -131,4 +138,6 @@ class WorkerLayout:
             parts.append(f"microbatch {self.microbatch}")
         if self.recomputation != "none":
             parts.append(f"{self.recomputation} recomputation")
+        if self.loss_chunks > 1:
+            parts.append(f"loss in {self.loss_chunks} chunks")
         return ", ".join([*parts, self.dtype + "-mixed" * (self.weight_bytes > self.value_bytes)])

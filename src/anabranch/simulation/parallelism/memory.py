@@ -59,7 +59,7 @@ def estimate_memory(
         is_freed = layout.recomputation == "full" and layout.zero == 3  # Without FSDP, autocast caches them.
         kept = [shard.parameters * (1 if is_freed and shard.is_block else length) for shard, length in stage]
         weights += sum(kept) * layout.value_bytes
-    if layout.gradient_bytes < 4 and passes > 1 and layout.zero < 3:  # FSDP keeps only fp32 shards instead.
+    if layout.gradient_bytes < 4 and passes > 1 and not layout.gathers_each_pass:  # Those keep only fp32 shards.
         gradients += 4 * count_held(stage, layout, level=2, trainable=True, in_use=0)
     optimizer = count_held(stage, layout, level=1, trainable=True, in_use=0) * state_bytes
 
@@ -78,13 +78,14 @@ def estimate_memory(
 def count_held(stage: Stage, layout: WorkerLayout, *, level: int, trainable: bool, in_use: int) -> float:
     """Return how many values a GPU holds of something that ZeRO shards from stage `level` on.
 
-    It exists in full for `in_use` layers: the one at work, and for weights the one that is being fetched.
+    It exists in full for `in_use` layers: the one at work, and for weights the one that is being fetched. A pipeline
+    keeps the weights and gradients of its stage in full for the whole step.
     """
     total = 0.0
     for group, replicas in enumerate((layout.replicas, layout.replicas // layout.experts)):
         counts = [(shard.split(trainable=trainable)[group], length, shard.is_block) for shard, length in stage]
         whole = sum(count * length for count, length, _ in counts)
-        if layout.zero < level or replicas == 1:
+        if layout.zero < level or replicas == 1 or (level > 1 and layout.pipeline > 1):
             total += whole
             continue
         gathered = in_use * max(count for count, _, _ in counts)

@@ -122,7 +122,7 @@ class Splitter:
                 f"Expert parallelism over {layout.experts} GPUs must divide the model's {self.profile.experts} experts "
                 f"and the {layout.replicas} data-parallel replicas. Use a common divisor."
             )
-        degrees = layout.pipeline, layout.tensor, layout.context, layout.experts
+        degrees = layout.pipeline, layout.tensor, layout.context, layout.experts, layout.loss_chunks
         key = *degrees, layout.sequence_parallel, layout.recomputation, layout.value_bytes, layout.autocast
         if key not in self._splits:
             shards = {kind: self._make_shard(kind, layout) for kind in set(self._kinds)}
@@ -187,7 +187,10 @@ class Splitter:
         ratio = layer.backward_flops / flops if flops else 2.0
         # The backward pass of an elementwise operation reads a gradient and the input, where the forward read one.
         moved = 0.75 * ratio * forward.traffic
-        backward = Work(layer.backward_flops / ways, moved, ratio * weights, ratio * kernels, 2 * attention)
+        again = attention / 2 if is_block and not scores else 0.0  # Fused attention computes its scores again.
+        backward = Work(
+            layer.backward_flops / ways + again, moved, ratio * weights, ratio * kernels, 2 * attention + again
+        )
         recomputed, saved = Work(), stored
         if layout.recomputation == "full" and (is_block or not has_blocks):
             recomputed, saved = forward, min(stored, output * copies * (1 + is_cast))
@@ -199,7 +202,11 @@ class Splitter:
             recomputed = Work((forward.flops - attention) / 2, forward.traffic, weights / 2, kernels / 2)
             saved = min(stored, (1 + copies) * output + stored / 4)
         # The gradients of a block's widest activations exist beside them.
-        transient = stored - saved + is_block * stored / 3 + (_LOSS_BYTES + 2 * is_cast) * layer.logits
+        transient = stored - saved + is_block * stored / 3
+        if layer.logits:
+            chunks, logits = layout.loss_chunks, min(saved, layer.logits * layout.value_bytes)
+            saved -= logits * (1 - 1 / chunks)
+            transient += (_LOSS_BYTES + 2 * is_cast) * layer.logits / chunks
         return Shard(
             parameters,
             trainable,

@@ -16,6 +16,8 @@ INTERFERENCE = 0.15
 """Seconds that computation loses per second of collectives beside it, which take cores and memory bandwidth."""
 JITTER = 0.015
 """Relative standard deviation of the replicas' compute times. The slowest of n lags by about sqrt(2 ln n) of these."""
+HOST_SECONDS = 4e-3
+"""Time in which the host launches both passes of a tensor-parallel block, however small its share of the work is."""
 BUCKET_BYTES = (25 * 2**20, 100 * 2**20, 400 * 2**20)
 """Sizes of gradient buckets, of which the fastest is used. The first is the default of `DistributedDataParallel`."""
 
@@ -208,11 +210,17 @@ class StepModel:
         # Sequence parallelism replaces each allreduce by a reduce-scatter and an allgather of the same volume.
         tensor = shard.allreduces * hardware.time_collective("allreduce", shard.output * microbatch, layout.tensor)
         if layout.experts > 1 and shard.routed:  # to the experts and back
-            tensor += 2 * hardware.time_all_to_all(shard.routed * microbatch, layout.experts, layout.tensor)
+            tokens = shard.output / layout.tensor
+            tensor += 2 * hardware.time_dispatch(
+                tokens * microbatch, shard.routed / tokens, layout.experts, layout.tensor
+            )
         # The backward pass gathers the keys and values again, and scatters their gradients.
         context = hardware.time_collective("allgather", shard.key_values * microbatch, layout.context, layout.tensor)
         repeats = 2 if shard.recomputed is shard.forward else 1
         sends = tensor + context, (tensor + context) * repeats + context
+        if hardware.gpu and shard.is_block and layout.tensor > 1:
+            idle = max(0.0, HOST_SECONDS - forward - backward - sum(sends))
+            forward, backward = forward + idle / 3, backward + 2 * idle / 3
         return _Pass(length * scale * forward, length * scale * backward, length * sends[0], length * sends[1])
 
     def _time_optimizer(self, stage: Stage, layout: WorkerLayout) -> float:
@@ -266,7 +274,7 @@ class StepModel:
         def expose(compute: list[float], sends: list[float], tail: float) -> float:
             return _time_exposed(compute, sends, tail) if layout.overlap else sum(sends)
 
-        if layout.zero < 3:
+        if not layout.gathers_each_pass:
             operation = "reduce_scatter" if layout.zero else "allreduce"
             seconds = min(
                 expose(backward, *time_buckets(operation, layout.gradient_bytes, bucket, trainable=True))
@@ -275,7 +283,7 @@ class StepModel:
             if not layout.zero:
                 return seconds
             gather = sum(time_buckets("allgather", layout.weight_bytes, math.inf, trainable=True)[0])
-            return seconds * (passes if layout.zero == 2 else 1) + gather
+            return seconds * (passes if layout.zero == 2 and layout.pipeline == 1 else 1) + gather
         # FSDP sends whole layers.
         mean = sum(shard.parameters * length for shard, length in stage) / sum(length for _, length in stage)
         unit = max(BUCKET_BYTES[0] / layout.weight_bytes, mean)

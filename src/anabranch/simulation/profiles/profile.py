@@ -29,6 +29,7 @@ class LayerProfile:
         experts: Number of experts, if the layer is a mixture of them.
         expert_parameters: The part of `parameters` in those experts.
         routed_bytes: Bytes that the router sends to them.
+        matmul_bytes: The part of `traffic_bytes` that matmuls and attention move, if the layer was traced.
     """
 
     name: str
@@ -47,6 +48,7 @@ class LayerProfile:
     experts: int = 0
     expert_parameters: int = 0
     routed_bytes: float = 0.0
+    matmul_bytes: float = 0.0
 
 
 @dataclass(frozen=True)

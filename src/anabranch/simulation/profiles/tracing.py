@@ -185,6 +185,7 @@ def _divide_counts(layer: LayerCount, examples: int) -> LayerProfile:
         LayerProfile(layer.name, *sizes, forward, backward, traffic, stored, output, shapes),
         attention_flops=layer.attention_flops / examples,
         key_value_bytes=layer.key_value_bytes / examples,
+        matmul_bytes=layer.matmul_bytes / examples,
         experts=layer.experts,
         expert_parameters=layer.expert_parameters,
         routed_bytes=layer.routed_bytes / examples,
