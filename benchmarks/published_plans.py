@@ -123,7 +123,11 @@ def score_losses(rows: list[Row], *, show: bool = False) -> dict[Any, list[float
     for row, penalty in list_penalties(rows):
         replicas, strategy = int(row["replicas"]), f"{row['method']} --every {row['every']}"
         options: dict[str, Any] = {"sites": replicas, "gpus": 8 * replicas, "tokens": row["tokens"], "curves": False}
-        predicted = anabranch.plan(row["parameters"], "h100", strategies=strategy, **options).rows[0].loss_penalty
+        predicted = (
+            anabranch.plan(row["parameters"], "h100", strategies=strategy, workers=replicas, **options)
+            .rows[0]
+            .loss_penalty
+        )
         if predicted is not None:
             errors[row["source"], row["table"]].append(100 * (predicted - penalty))
         if show:

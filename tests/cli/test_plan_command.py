@@ -110,7 +110,7 @@ def test_only_an_earlier_plan_is_replaced(capsys: pytest.CaptureFixture[str], mo
         assert str(path) in capsys.readouterr().err
     with pytest.raises(UsageError, match="cannot be read as a plan"):
         plan.save("plan")
-    assert {path.read_text() for path in Path("plan").iterdir()} == {'{"mine": 1}'}
+    assert {path.read_text() for path in Path("plan").glob("*.*")} == {'{"mine": 1}'}
 
 
 def test_python_errors_name_arguments_and_not_flags() -> None:

@@ -99,7 +99,7 @@ def test_one_device_reproduces_a_measured_step(cluster: str) -> None:
 
 
 @pytest.mark.parametrize("gpus", [1, 3, 16])
-@pytest.mark.parametrize("cluster", ["v100", "ethernet-1g"])
+@pytest.mark.parametrize("cluster", ["a100", "ethernet-1g"])
 def test_chosen_layout_is_no_slower_than_data_parallelism(cluster: str, gpus: int) -> None:
     best = choose_layout(UNIFORM, load_cluster(cluster), gpus, 48)
     plain = estimate_step(UNIFORM, load_cluster(cluster), WorkerLayout(data=gpus, dtype=best.layout.dtype), 48)

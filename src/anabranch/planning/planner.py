@@ -21,7 +21,9 @@ from anabranch.simulation.parallelism import StepEstimate
 from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, Strategy
+from anabranch.strategies.catalogue import name_of
 from anabranch.strategies.parser import ParsedStrategy
+from anabranch.strategies.site_terms import ELASTIC
 from anabranch.utils.formatting import format_count
 from anabranch.utils.status import logger
 
@@ -171,7 +173,8 @@ class Planner:
     def _make_simulator(self, strategy: Strategy, step: StepEstimate) -> RoundSimulator:
         job = self.job
         worker = ModeledWorker(job.topology.cluster, step.layout, job.batch)
-        return RoundSimulator(strategy, self.profile, job.topology, worker, job.has_half_gradients)
+        has_commits = job.has_sites and name_of(strategy) in ELASTIC
+        return RoundSimulator(strategy, self.profile, job.topology, worker, job.has_half_gradients, has_commits)
 
 
 def _group(outcomes: Sequence[Outcome], field: str) -> dict[object, str]:

@@ -37,6 +37,7 @@ from anabranch.types import Batch
 _OUTER_UPDATES = 2  # An outer step also forms the outer gradient and resets the local weights.
 _MIN_STEPS, _MIN_IRREGULAR_STEPS = 2, 12
 _MAX_ROUND = 20_000
+_COMMIT_TRIPS = 2  # Round trips in which a site posts its vote and reads the others.
 
 
 class Cost(NamedTuple):
@@ -52,7 +53,8 @@ class RoundSimulator:
     """A simulator of `strategy` between the workers of `topology`, which are all like `worker`.
 
     It runs on the context and backend of a timing-only sweep, with each worker as one rank. Gradients travel in the
-    dtype of the weights, or with `has_half_gradients` in 16 bits.
+    dtype of the weights, or with `has_half_gradients` in 16 bits. With `has_commits`, sites that may fail and join
+    agree on each round at their coordinator.
     """
 
     strategy: Strategy
@@ -60,6 +62,7 @@ class RoundSimulator:
     topology: Topology
     worker: ModeledWorker
     has_half_gradients: bool = False
+    has_commits: bool = False
 
     @property
     def step(self) -> StepEstimate:
@@ -104,15 +107,16 @@ class RoundSimulator:
         )
         if capabilities.one_node and (cluster.nodes.accelerator or context.placement.nodes_used > 1):
             raise UsageError("It needs all workers on the CPU of one node, to share memory.")
-        network = SiteTraffic(context.make_costs(), [topology.get_site(rank) for rank in range(context.ranks)])
+        sites = [topology.get_site(rank) for rank in range(context.ranks)]
+        network = SiteTraffic(context.make_costs(), sites, self.has_commits * _COMMIT_TRIPS * 2 * topology.link.latency)
         backend = ClusterBackend(context, costs=network)
         shapes = [torch.Size(shape) for shape in self.profile.shapes]
-        batches = _Batches(steps * topology.workers, examples=self.worker.batch)
+        batches = PlaceholderRows(steps * topology.workers * self.worker.batch)
 
         def run_rank(comm: Communicator) -> None:
             model = _Model(self.profile.trainable_parameters, shapes, *self._get_dtypes(), meter)
             objective, journal = backend.wrap_objective(model, TRAINING, comm), NullJournal()
-            shard = _Shard.with_servers(batches, comm, servers, 1, 0)
+            shard = _Shard.with_servers(batches, comm, servers, self.worker.batch, 0)
             task = _Task(objective, shard, FixedEpochs(1), seed=comm.rank, monitor=journal)
             task.meter, task.charges_outer_steps = meter, not capabilities.asynchronous
             time_task(self.strategy, task, comm, journal, "use `anabranch simulate`")
@@ -157,21 +161,11 @@ class _Model(TimingOnlyObjective):
         return self.gradient(batch)[0]
 
 
-@dataclass(frozen=True)
-class _Batches(PlaceholderRows):
-    """A placeholder dataset in which each row stands for a batch of `examples` examples."""
-
-    examples: int = 1
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        return self._make_batch(len(index) * self.examples, dtype)
-
-
 class _Shard(Shard):
-    """A shard that repeats its first row, so that long rounds are simulated quickly."""
+    """A shard that repeats its first batch, so that long rounds are simulated quickly."""
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:  # noqa: ARG002
-        return repeat(self.source.take(materialize(self.members[:1]), self.dtype), self.steps - start)
+        return repeat(self.source.take(materialize(self.members[: self.batch_size]), self.dtype), self.steps - start)
 
 
 class _Task(Task):

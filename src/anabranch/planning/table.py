@@ -138,7 +138,7 @@ def describe_best(plan: PlanFigures) -> str:
     speedup = ""
     if row.speedup is not None and plan.workers > 1:
         speedup = f", a speed-up of {format_three_digits(row.speedup)} on {format_count(plan.workers, 'worker')}"
-    others = [other.total_seconds for other in plan.rows if other is not row and other.total_seconds]
+    others = [other.total_seconds or 0.0 for other in plan.rows if other is not row and not rank_row(other)[0]]
     first = " first," if others and row.total_seconds <= min(others) else ""
     return f"{row.strategy} finishes the steps{first} in {format_long_duration(row.total_seconds)}{speedup}."
 
@@ -152,6 +152,12 @@ def describe_alternative(plan: PlanFigures) -> str:
     if unknown and (1 + _NEAR_TIE) * (total := rank_row(unknown)[2]) < seconds:
         return f"{unknown.strategy} finishes the steps in {format_long_duration(total)}, but its loss is unknown."
     plain = next((row for row in rows if row.strategy == "allreduce"), None)
+    if (
+        best.strategy == "allreduce"
+        and rows
+        and seconds <= (1 + _NEAR_TIE) * min(row.total_seconds or 0 for row in rows)
+    ):
+        return f"Plain allreduce is within {_NEAR_TIE:.0%} of the fastest, so another strategy gains little."
     if plain is None or rank_row(plain)[2] > (1 + _NEAR_TIE) * seconds:
         return ""
     return f"Plain allreduce is within {_NEAR_TIE:.0%} of that, so there is little to gain from another strategy."

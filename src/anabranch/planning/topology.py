@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from anabranch.comm.costs import CollectiveCost, Transfer
+from anabranch.comm.long_link import SMALL_BYTES
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, Link, NetworkCosts, Straggling, customize_cluster, load_cluster
 from anabranch.simulation.cluster.network import NetworkLinks
@@ -185,18 +186,23 @@ def _widen(link: Link, factor: float) -> Link:
 
 
 class SiteTraffic(NetworkLinks):
-    """A simulated network that counts the bytes that leave a site. `sites` holds the site of each rank."""
+    """A simulated network that counts the bytes that leave a site. `sites` holds the site of each rank.
 
-    def __init__(self, costs: NetworkCosts, sites: Sequence[int]) -> None:
+    Every mean takes `commit_seconds` longer. A mean from messages has two phases, which share them.
+    """
+
+    def __init__(self, costs: NetworkCosts, sites: Sequence[int], commit_seconds: float = 0.0) -> None:
         super().__init__(costs)
-        self._site_of, self.bytes = sites, 0.0
+        self._site_of, self._commit_seconds, self.bytes = sites, commit_seconds, 0.0
 
     def links(self) -> "SiteTraffic":
         """Return `self`, so that it serves as the cost model of one simulation."""
         return self
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
-        return self._count(super().collective(operation, size, ranks, now), ranks)
+        cost = self._count(super().collective(operation, size, ranks, now), ranks)
+        is_mean = operation == "allreduce" and size > SMALL_BYTES
+        return cost._replace(seconds=cost.seconds + self._commit_seconds) if is_mean else cost
 
     def half_precision_collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
         return self._count(super().half_precision_collective(operation, size, ranks, now), ranks)
@@ -204,7 +210,8 @@ class SiteTraffic(NetworkLinks):
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         if self._site_of[source] != self._site_of[to]:
             self.bytes += size * (2 if operation == "get_accumulate" else 1)
-        return super().transfer(operation, size, source, to, now)
+        transfer = super().transfer(operation, size, source, to, now)
+        return transfer._replace(end=transfer.end + self._commit_seconds / 2)
 
     def _count(self, cost: CollectiveCost, ranks: Sequence[int]) -> CollectiveCost:
         if len(ranks) > 1:  # Of the n - 1 edges of a tree over the ranks, s - 1 connect their s sites.

@@ -79,7 +79,7 @@ def test_latency_slows_gloo_but_not_nccl_for_large_tensors() -> None:
 
 def test_a_site_sends_the_same_bytes_as_one_group_or_as_shards(sites: Cluster) -> None:
     whole = predict_collective(sites, "allreduce", HUGE, 64)
-    assert whole == pytest.approx(2 * 7 / 8 * HUGE / (0.96 * 125e6), rel=1e-3)
+    assert whole == pytest.approx(2 * 7 / 8 * HUGE / (0.88 * 125e6), rel=1e-3)
     assert predict_collective(sites, "allreduce", HUGE / 8, 8, 1, concurrent=8) == pytest.approx(whole, rel=1e-3)
 
 
@@ -104,8 +104,8 @@ def test_messages_queue_at_the_link_of_a_site_but_not_at_separate_nics(sites: Cl
         links = NetworkCosts(hardware, Block(16, 8)).links()
         return [links.transfer("send", 125_000_000, rank, rank + 8, 0.0).end for rank in (0, 1)]
 
-    # TCP reaches 0.96 of the nominal rate, and RDMA 0.92.
-    assert send_two(sites) == pytest.approx([0.05 + 1 / 0.96, 0.05 + 2 / 0.96], abs=1e-3)
+    # A long link reaches 0.88 of the nominal rate and loses 0.2 s per burst to recovery. RDMA reaches 0.92.
+    assert send_two(sites) == pytest.approx([0.1 + 1 / 0.88 + 0.2, 0.1 + 2 / 0.88 + 0.4], abs=1e-3)
     assert send_two(a100) == pytest.approx([0.005 / 0.92] * 2, rel=0.01)
 
 

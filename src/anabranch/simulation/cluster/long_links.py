@@ -4,6 +4,7 @@ Gloo sends a message once the receiver has asked for it, so the first bytes arri
 messages are asked for in advance.
 """
 
+import math
 from collections.abc import Callable
 
 from anabranch.comm.costs import CollectiveCost
@@ -14,6 +15,7 @@ from anabranch.simulation.cluster.rounds import get_internode_link
 
 EFFICIENCY = 0.88
 """The fraction of a long link's nominal rate that TCP achieves, as it keeps probing for that rate."""
+_FILLING, _RECOVERY = 2, 2  # round trips
 
 
 def is_long(network: Network, link: Link, *, between_sites: bool = False) -> bool:
@@ -25,6 +27,34 @@ def is_long(network: Network, link: Link, *, between_sites: bool = False) -> boo
 def slow_down(link: Link) -> Link:
     """Return `link` with the bandwidth that the transport achieves on it."""
     return Link(link.latency, link.bandwidth * EFFICIENCY)
+
+
+def time_recovery(link: Link, seconds: float) -> float:
+    """Return the delay of a burst that takes `seconds` at the nominal rate.
+
+    After two round trips it has overflowed the link's queue, and sending the lost packets again takes up to two more.
+    """
+    return min(max(0.0, seconds - _FILLING * 2 * link.latency), _RECOVERY * 2 * link.latency)
+
+
+class Burst:
+    """The messages that one rank has sent on a long link without a pause."""
+
+    def __init__(self) -> None:
+        self._seconds, self._start, self._until, self._was_asked = 0.0, 0.0, -math.inf, False
+
+    def add(self, link: Link, size: int, now: float) -> tuple[float, int]:
+        """Return when a message of `size` bytes can leave, and the bytes that take as long at the nominal rate."""
+        if (idle := now - self._until) > link.latency / 2:  # The queue has drained.
+            # Replies are asked for in advance. They begin a burst of their own only after a short one.
+            is_reply = self._was_asked and self._seconds < link.latency and idle < 2 * link.latency
+            self._was_asked = size > SMALL_BYTES and not is_reply
+            self._seconds, self._start = 0.0, now + link.latency * self._was_asked
+        before, self._seconds = self._seconds, self._seconds + size / link.bandwidth
+        recovery = time_recovery(link, self._seconds) - time_recovery(link, before)
+        charged = size / EFFICIENCY + (recovery * link.bandwidth if recovery else 0.0)
+        self._until = max(self._until, self._start, now) + charged / link.bandwidth
+        return max(now, self._start), round(charged)
 
 
 def allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
@@ -47,8 +77,11 @@ def broadcast(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def _price(network: Network, crossings: int, sent: float) -> CollectiveCost:
-    link = slow_down(get_internode_link(network))
-    return CollectiveCost(crossings * link.latency + sent / link.bandwidth, sent, "long link")
+    link = get_internode_link(network)
+    seconds = sent / link.bandwidth
+    return CollectiveCost(
+        crossings * link.latency + seconds / EFFICIENCY + time_recovery(link, seconds), sent, "long link"
+    )
 
 
 OPERATIONS: dict[str, Callable[[Network, Shape, float], CollectiveCost]] = {

@@ -100,6 +100,7 @@ class NetworkState:
         self._site_in: defaultdict[int, Queue] = defaultdict(Queue)
         self._out: defaultdict[int, Queue] = defaultdict(Queue)
         self._in: defaultdict[int, Queue] = defaultdict(Queue)
+        self._bursts: defaultdict[int, long_links.Burst] = defaultdict(long_links.Burst)
         self._memories: defaultdict[int, Queue] = defaultdict(Queue)
 
     def message(self, size: int, source: int, to: int, now: float, ready: float) -> Transfer:
@@ -116,6 +117,10 @@ class NetworkState:
         if self._node(source) == self._node(to) or (on_gpus and not is_far):
             return False
         return long_links.is_long(self._network, self._link(source, to), between_sites=is_far)
+
+    def add_to_burst(self, size: int, source: int, to: int, now: float) -> tuple[float, int]:
+        """Return when a message on a long link can leave, and the bytes that it is charged."""
+        return self._bursts[source].add(self._link(source, to), size, now)
 
     def one_sided(self, operation: str, size: int, caller: int, owner: int, now: float, ready: float) -> Transfer:
         """Simulate a one-sided (RMA) operation in which rank `caller` accesses the memory of rank `owner`.
@@ -357,11 +362,12 @@ class NetworkLinks:
 
         A lost message leaves when it is retransmitted.
         """
+        ready = now
         if self.is_long(source, to):
-            size = round(size / long_links.EFFICIENCY)
+            ready, size = self._state.add_to_burst(size, source, to, now)
         elif self._costs.cluster.nodes.accelerator:
             size = round(size / self._get_gpu_efficiency(source, to))
-        ready = now + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
+        ready = ready + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)
         return self._state.one_sided(operation, size, source, to, now, ready)
