@@ -30,6 +30,13 @@ from anabranch.strategies import catalogue
 
 RANK = int(os.environ["RANK"])
 IS_PACKED = []
+PLANNED = {  # by what takes most of the memory
+    "weights": ("hidden=384,vocabulary=256", 1, "none", "bf16-mixed"),
+    "activations": ("hidden=64,vocabulary=256", 64, "none", "bf16-mixed"),
+    "float32 activations": ("hidden=64,vocabulary=256", 64, "none", "float32"),
+    "recomputed activations": ("hidden=64,vocabulary=256", 64, "full", "bf16-mixed"),
+    "logits": ("hidden=32,vocabulary=8192", 16, "none", "bf16-mixed"),
+}
 CODECS = ["bf16", "int8", "fp4", "1bit", "topk:0.1", "powersgd:2"]
 
 
@@ -235,6 +242,33 @@ def fitting():
             anabranch.fit(model, data, strategy=name, max_steps=steps, callbacks=[Counting()], **settings, **options)
             # Only rank 0 calls the callback.
             results[f"{name}, {steps}"] = {"start": counts[:1], "rest": take_counts(size)}
+    return results
+
+
+def planned_memory():
+    """Return the allocator's peak while `fit` trains as a plan says, and the plan's figure without the overhead."""
+
+    class Peak(anabranch.Callback):
+        def on_task_begin(self, _):
+            torch.cuda.reset_peak_memory_stats()
+
+        def on_step(self, *_):
+            peaks.append(torch.cuda.max_memory_allocated() - before)
+
+    results = {}
+    for name, (sizes, microbatch, recompute, dtype) in PLANNED.items():
+        model, peaks = f"transformer:layers=4,sequence_length=16,gated=true,{sizes}", []
+        job = {"gpus": 2, "workers": 1, "global_batch": 4 * microbatch, "microbatch": microbatch, "steps": 3}
+        plan = anabranch.plan(model, "h100", strategies="diloco", recompute=recompute, dtype=dtype, curves=False, **job)
+        text = Path(sys.argv[1], f"text-{RANK}.txt")
+        text.write_text("A river that leaves the main stream and joins it again is an anabranch. " * 100)
+        settings = {"batch_size": 2 * microbatch, "accumulate": 2, "max_steps": 3, "recompute": recompute == "full"}
+        settings |= {"model_parallel": 2, "parallelism": "fsdp", "device": "cuda", "backend": "torch", "dtype": dtype}
+        gc.collect()
+        before = torch.cuda.memory_allocated()
+        anabranch.fit(model, str(text), strategy="diloco --every 2", callbacks=[Peak()], progress=False, **settings)
+        parts = plan.rows[0].memory_parts
+        results[name] = {"peak": max(peaks, default=0), "parts": parts}
     return results
 
 

@@ -188,3 +188,9 @@ def test_job_on_gpus_loses_a_site_and_gains_one(tmp_path):
     stayed, joined = (json.loads((tmp_path / f"site-{number}.json").read_text()) for number in (0, 2))
     assert stayed["rounds"] == [["0", "1"], ["0"], ["0", "2"]]
     assert (joined["hashes"], joined["device"]) == (stayed["hashes"], "cuda")
+
+
+def test_planned_memory_covers_the_allocators_peak_without_much_excess(tmp_path):
+    for name, run in run_scenarios(tmp_path, 2, ["planned_memory"])["planned_memory"].items():
+        counted = sum(size for part, size in run["parts"].items() if part != "runtime and fragmentation")
+        assert 0.95 < counted / run["peak"] < 1.4, name

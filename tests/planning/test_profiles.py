@@ -191,3 +191,44 @@ def test_backward_flops_of_a_convolution_belong_to_its_own_layer():
     first, second, _, third = profile_model(module, (2, 1, 10, 10)).layers
     assert first.backward_flops == first.forward_flops  # The input needs no gradient.
     assert (second.backward_flops, third.backward_flops) == (2 * second.forward_flops, 2 * third.forward_flops)
+
+
+SIZES = {"num_hidden_layers": 3, "hidden_size": 256, "num_attention_heads": 4, "num_key_value_heads": 2}
+SIZES |= {"intermediate_size": 512, "vocab_size": 1000}
+SIZED = "transformer:layers=3,hidden=256,heads=4,kv_heads=2,ffn=512,vocab=1000,gated,tied_embeddings=false,seq=512"
+
+
+def assert_similar(traced, sized, tolerance):
+    assert (traced.parameters, traced.trainable_parameters) == (sized.parameters, sized.trainable_parameters)
+    assert [layer.name for layer in traced.layers if layer.is_block][-1].endswith("layers.2")
+    for name in ("attention_flops", "expert_parameters", "routed_bytes", "logits"):
+        assert sum(getattr(x, name) for x in traced.layers) == sum(getattr(x, name) for x in sized.layers), name
+    assert traced.flops == pytest.approx(sized.flops, rel=tolerance)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "options", "sizes"),
+    [
+        ("mixtral", {"num_local_experts": 8, "num_experts_per_tok": 3}, "experts=8,active_experts=3"),
+        ("mistral", {"sliding_window": 64}, "window=64"),
+    ],
+)
+def test_experts_and_windows_of_transformers_agree_with_their_sizes(kind, options, sizes, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    transformers.AutoConfig.for_model(kind, **SIZES, **options).save_pretrained(tmp_path)
+    traced, sized = profile_model(str(tmp_path), sequence_length=512), profile_model(f"{SIZED},{sizes}")
+    assert_similar(traced, sized, 0.005)
+    assert traced.stored_bytes == pytest.approx(sized.stored_bytes, rel=0.25)
+
+
+@pytest.mark.slow
+def test_lora_of_peft_agrees_with_its_sizes():
+    transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
+
+    def build():
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SIZES))
+        return peft.get_peft_model(model, peft.LoraConfig(r=4, target_modules="all-linear"))
+
+    # The first block's input needs no gradient.
+    assert_similar(profile_model(build, sequence_length=512), profile_model(f"{SIZED},lora_rank=4"), 0.05)

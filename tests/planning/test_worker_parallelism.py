@@ -135,3 +135,43 @@ def test_search_respects_memory_and_fixed_fields() -> None:
 def test_invalid_layouts_are_explained(layout: dict[str, Any], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         estimate(GPT3, **layout)
+
+
+LLAMA = TransformerSizes(32, 4096, kv_heads=8, ffn=14336, vocabulary=128256, gated=True, tied_embeddings=False)
+
+
+def test_loss_holds_14_bytes_per_logit_unless_it_is_chunked() -> None:
+    larger = replace(LLAMA, vocabulary=2 * LLAMA.vocabulary)
+    for chunks in (1, 2):
+        more, less = (estimate(x.to_profile(), 1, loss_chunks=chunks).memory.activations for x in (larger, LLAMA))
+        assert more - less == 14 * 2048 * LLAMA.vocabulary / chunks
+
+
+def test_selective_recomputation_of_fused_blocks_lies_between_none_and_full() -> None:
+    none, selective, full = (estimate(LLAMA.to_profile(), 2, recomputation=x) for x in ("none", "selective", "full"))
+    assert none.seconds < selective.seconds < full.seconds
+    assert none.memory.activations > selective.memory.activations > full.memory.activations
+
+
+def test_context_parallelism_divides_activations_and_shards_weights_like_data_parallelism() -> None:
+    long = replace(LLAMA, sequence_length=8 * 2048).to_profile()
+    split, short = estimate(long, 1, context=8, zero=3), estimate(LLAMA.to_profile(), 8, data=8, zero=3)
+    assert split.memory == short.memory
+    assert split.tensor > 0 == short.tensor
+    with pytest.raises(UsageError, match="needs fused attention"):
+        estimate(context=2)
+
+
+def test_expert_parallelism_holds_a_part_of_the_experts_and_gathers_none() -> None:
+    profile = TransformerSizes(8, 1024, experts=16).to_profile()
+    whole, split = (estimate(profile, data=8, experts=ways) for ways in (1, 8))
+    in_experts = sum(layer.expert_parameters for layer in profile.layers)
+    assert whole.memory.weights - split.memory.weights == 2 * in_experts * 7 / 8
+    assert (whole.tensor, split.tensor > 0, split.data < whole.data) == (0, True, True)
+    with pytest.raises(UsageError, match="must divide the model's 16 experts"):
+        estimate(profile, data=6, experts=3)
+
+
+def test_layout_for_an_overlapped_transfer_has_a_longer_last_backward_pass() -> None:
+    alone, linked = (choose_layout(profile_model("7B"), A100, 32, 1024, overlapped_seconds=x) for x in (0, 30))
+    assert linked.seconds - linked.overlap_window < alone.seconds - alone.overlap_window

@@ -1,7 +1,6 @@
 """`anabranch.plan`, which predicts how long each strategy takes to train a model on a cluster."""
 
 import math
-from numbers import Real
 from os import PathLike, fspath
 from typing import Any
 
@@ -126,7 +125,7 @@ def plan(
     for name, count in (counts | {"context_parallel": context_parallel, "expert_parallel": expert_parallel}).items():
         if count is not None and not (count >= 1 and hasattr(count, "__index__")):
             raise UsageError(f"{flag(name)} must be an integer of at least 1, got {count!r}.")
-    if price is not None and not (isinstance(price, Real) and 0 <= price < math.inf):
+    if price is not None and not (hasattr(price, "__float__") and 0 <= price < math.inf):
         raise UsageError(f"{flag('price')} must be a number of at least 0, the price of a GPU-hour, got {price!r}.")
     if coordinator is not None:
         Coordinator.find(str(coordinator))

@@ -64,3 +64,10 @@ def test_names_and_notes_stay_text(tmp_path: Path) -> None:
     html = render_html(build_page(tmp_path))
     assert "</script><i>" not in html
     assert "\x1b" not in html + str(plan)
+
+
+def test_report_marks_the_link_and_the_memory_of_a_gpu(tmp_path: Path) -> None:
+    (plan := make_plan()).save(tmp_path)
+    parts = {section.name: section.parts for section in build_page(tmp_path).sections}
+    assert parts["bandwidth"][0].figure["data"][-1]["x"] == [10, 10]
+    assert parts["memory"][0].figure["layout"]["shapes"][0]["x0"] == plan.device_memory / 1e9

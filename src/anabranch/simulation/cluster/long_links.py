@@ -15,7 +15,7 @@ from anabranch.simulation.cluster.rounds import get_internode_link
 
 EFFICIENCY = 0.88
 """The fraction of a long link's nominal rate that TCP achieves, as it keeps probing for that rate."""
-_FILLING, _RECOVERY = 2, 2  # round trips
+_QUEUE_BYTES, _RECOVERY_TRIPS = 8e6, 2  # as measured between virtual hosts
 
 
 def is_long(network: Network, link: Link, *, between_sites: bool = False) -> bool:
@@ -32,9 +32,9 @@ def slow_down(link: Link) -> Link:
 def time_recovery(link: Link, seconds: float) -> float:
     """Return the delay of a burst that takes `seconds` at the nominal rate.
 
-    After two round trips it has overflowed the link's queue, and sending the lost packets again takes up to two more.
+    A long burst overflows the link's queue, and sending the lost packets again takes up to two round trips.
     """
-    return min(max(0.0, seconds - _FILLING * 2 * link.latency), _RECOVERY * 2 * link.latency)
+    return min(max(0.0, seconds - _QUEUE_BYTES / link.bandwidth), _RECOVERY_TRIPS * 2 * link.latency)
 
 
 class Burst:
