@@ -1,4 +1,4 @@
-"""Compare, plan, and run the plan's commands on two distant hosts. Requires root. Five minutes.
+"""Compare, plan, and run the plan's commands on two distant hosts. Requires root. Six minutes.
 
     python benchmarks/planned_run.py --rig FOLDER
 
@@ -85,9 +85,10 @@ def main() -> int:
         compared = anabranch.compare(
             str(text), list(STRATEGIES), model=SMALL, cluster="ethernet-1g", out=folder / "comparison", **link, **quick
         )
-        job = {"step_seconds": measure_step(text, folder), "step_batch_size": BATCH, "curves": False}
-        job |= {"global_batch": SITES * BATCH, "data": text, "coordinator": hosts.coordinator, "comparison": compared}
+        job = {"step_batch_size": BATCH, "global_batch": SITES * BATCH, "curves": False}
+        job |= {"data": text, "coordinator": hosts.coordinator, "comparison": compared}
         for number, (strategy, budgets) in enumerate(STRATEGIES.items()):
+            job["step_seconds"] = measure_step(text, folder / str(number))  # The machine's speed drifts.
             plans = [anabranch.plan(MODEL, "ethernet-1g", steps=n, strategies=strategy, **link, **job) for n in budgets]
             short, long = (run_scripts(hosts, plan, folder / f"{number}-{plan.steps}") for plan in plans)
             seconds, sent, wire = ((b - a) / (budgets[1] - budgets[0]) for a, b in zip(short, long, strict=True))
@@ -96,7 +97,7 @@ def main() -> int:
             error = row.step_seconds / seconds - 1
             print(
                 f"{strategy}: step {seconds:.3f} s, planned {row.step_seconds:.3f} s ({error:+.1%}); "
-                f"bytes {planned / sent - 1:+.1%} ({planned / wire - 1:+.1%})",
+                f"bytes {planned / sent - 1:+.1%} ({planned / wire - 1:+.1%}); alone {job['step_seconds']:.3f} s",
                 flush=True,
             )
     return 0

@@ -104,7 +104,7 @@ def compared(tmp_path_factory):
     strategies = ["allreduce", "averaging --every 8", "diloco", "bmuf --every 50"]
     options = {"max_steps": 40, "eval_every": 2, "batch_size": 8, "workers": 2, "budget": 1, "seeds": 2}
     folder = tmp_path_factory.mktemp("compared")
-    return anabranch.compare("digits", strategies, model="mlp", out=folder, target_error=0.2, progress=False, **options)
+    return anabranch.compare("digits", strategies, model="mlp", out=folder, progress=False, **options)
 
 
 def test_comparison_gives_the_strategies_their_periods_and_their_steps(compared):

@@ -49,15 +49,15 @@ def test_simulation_that_began_with_the_old_prices_resumes_with_them(tmp_path):
                 raise ZeroDivisionError
 
     def train(cluster, **options):
-        run = {"workers": 2, "strategy": "allreduce", "epochs": 5, "progress": False}
+        run = {"workers": 2, "strategy": "allreduce --checkpoint-seconds 0", "epochs": 5, "progress": False}
         return anabranch.fit("mlp:64-200-10", "digits", cluster=cluster, **run, **options).virtual_seconds
 
     new = make_cluster(2, 10)
     old = replace(new, network=replace(new.network, long_links=False))
     with pytest.raises(ZeroDivisionError):
-        train(old, out=tmp_path, checkpoint_seconds=0, callbacks=[Stop()])
+        train(old, out=tmp_path, callbacks=[Stop()])
     (path,) = (path for path in tmp_path.rglob("*.toml") if "long_links" in path.read_text())
     path.write_text(re.sub(r"long_links = .*\n", "", path.read_text()))
-    resumed = train(new, out=tmp_path, checkpoint_seconds=0, resume=True)
+    resumed = train(new, out=tmp_path, resume=True)
     assert resumed == pytest.approx(train(old), rel=0.01)
     assert resumed != pytest.approx(train(new), rel=0.03)
