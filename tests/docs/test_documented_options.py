@@ -84,7 +84,7 @@ def find_mentions(page: str) -> Iterator[Mention]:
             yield from read_free_text(block.line + 1, block.text)
             continue
         for number, text in join_continued_lines(block.text):
-            for command in filter(FLAG.search, re.split(r"&&|;|\|", re.sub(r"(^|\s)#.*", "", text))):
+            for command in filter(FLAG.search, re.split(r"&|;|\|", re.sub(r"(^|\s)#.*", "", text))):
                 yield from read_command(block.line + number, command, is_prose=False)
 
 

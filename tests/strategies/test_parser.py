@@ -16,7 +16,7 @@ from anabranch.experiments.comparison.options import parse_run_config
 from anabranch.experiments.comparison.terms import parse_candidates
 from anabranch.integrations.attachment import Settings
 from anabranch.optim import DEFAULT_RULE
-from anabranch.planning.interface import _parse_strategies
+from anabranch.planning.candidates import parse_strategies
 from anabranch.strategies import CATALOGUE, Allreduce, Averaging, DiLoCo, Downpour, Gossip, Hosting, StreamingDiLoCo
 from anabranch.strategies.catalogue import SELF_CONTAINED
 from anabranch.strategies.parser import SERVER_OPTIONS, list_strategy_options, parse_strategy
@@ -69,7 +69,7 @@ def from_compare(argument):
 
 
 def from_plan(argument):
-    (parsed,) = _parse_strategies([argument]).values()
+    (parsed,) = parse_strategies([argument]).values()
     return parsed.make(RULE)
 
 

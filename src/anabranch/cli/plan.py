@@ -67,8 +67,8 @@ class Arguments:
     """A cluster file, or a preset such as h100, a100, v100 or pcie-workstation. For GPUs on Ethernet, use
     --cluster h100 --bandwidth 10Gbit/s."""
     gpu: Annotated[str | None, _option("NAME", "the cluster's")] = None
-    """Model of GPU: b200, h200, h100, a100, v100, p100, l40s, l4, a10, t4, rtx4090 or mi300x, or a variant such as
-    a100-40gb. The links stay those of the cluster."""
+    """Model of GPU: b200, h200, h100, a100, v100, p100, l40s, l4, a10, t4, rtx4090, mi300x or a variant (a100-40gb).
+    The links stay those of the cluster."""
     nodes: Count = None
     """Nodes at all sites together."""
     gpus: Count = None

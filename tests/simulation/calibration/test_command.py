@@ -132,4 +132,4 @@ def test_ranks_option_is_rejected_under_mpirun(
 
 def test_top_level_help_lists_calibrate(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
-    assert "anabranch calibrate   measure this machine and write a cluster file" in capsys.readouterr().out
+    assert "anabranch calibrate     measure this machine and write a cluster file" in capsys.readouterr().out
