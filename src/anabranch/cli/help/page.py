@@ -20,7 +20,9 @@ _PLAN_SECTIONS = {
     "Model and budget": "model sequence-length input-shape tokens steps global-batch dtype",
     "Cluster": "cluster gpu nodes gpus sites bandwidth latency price",
     "Between the workers": "strategies workers comparison",
-    "Inside a worker": "tensor-parallel pipeline-parallel context-parallel expert-parallel schedule zero microbatch recompute",
+    "Inside a worker": (
+        "tensor-parallel pipeline-parallel context-parallel expert-parallel schedule zero microbatch recompute"
+    ),
     "Measured step": "step-seconds step-batch-size",
     "Output": "data coordinator out",
 }

@@ -106,8 +106,9 @@ Predict the time, traffic and memory of each strategy on a cluster.
   --gpus N             GPUs in total; see also --nodes
   --sites N            sites that share the GPUs
   --bandwidth RATE     link between the sites or nodes; see also --latency
-  --strategies LIST    comma-separated strategies, each with its options
-  --out DIR            directory for the plan and its report
+  --strategies LIST    comma-separated strategies; by default, a search
+  --comparison DIR     take the steps to the target from `anabranch compare`
+  --out DIR            directory for the plan, its report and its scripts
 
 Examples:
   anabranch plan --model 1B --tokens 20B --cluster h100 --gpus 64
