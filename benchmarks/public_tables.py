@@ -26,15 +26,13 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import sklearn
-import torch
 from sklearn import compose, datasets, ensemble, impute, metrics, neural_network, pipeline, preprocessing
 from sklearn.exceptions import ConvergenceWarning
 from threadpoolctl import threadpool_limits
 
 import anabranch
 from anabranch.cli.main import main as command
-from anabranch.data import Examples
-from anabranch.data.division import split
+from anabranch.data import CURRENT_RULES
 from harness import report
 
 PUBLIC = {
@@ -51,7 +49,6 @@ PUBLIC = {
     "diamonds": ("price", "R²"),
 }
 BUNDLED = {"diabetes": ("target", "R²"), "wine": ("target", "accuracy"), "breast_cancer": ("target", "accuracy")}
-TEST_FRACTION = 0.2  # The default of `anabranch train`.
 MARGIN = 0.01  # How far Anabranch may be behind the MLP.
 
 
@@ -66,8 +63,9 @@ class Table:
 
     def split_rows(self, seed: int) -> tuple[pd.Index, pd.Index]:
         """Return the training and test rows of a run with this seed."""
-        parts = split(Examples(torch.arange(len(self.frame))[:, None]), seed, TEST_FRACTION)
-        train, test = (self.frame.index[part.features[:, 0].numpy()] for part in parts)
+        with warnings.catch_warnings(action="ignore"):
+            data = anabranch.load(str(self.path), labels=self.target, problem="auto", seed=seed, rules=CURRENT_RULES)
+        train, test = (pd.Index(part.origin.places - 2) for part in (data.train, data.test))  # Line 1 is the header.
         return train, test
 
 
@@ -93,10 +91,6 @@ def run_quietly(*arguments: object) -> None:
 def predict_anabranch(table: Table, seed: int) -> tuple[np.ndarray, float]:
     """Return the test predictions of a default run, and the seconds that `anabranch train` took."""
     test = table.split_rows(seed)[1]
-    with warnings.catch_warnings(action="ignore"):
-        held_out = anabranch.load(str(table.path), labels=table.target, problem="auto", seed=seed).test
-    if held_out.origin.places.tolist() != (test + 2).tolist():  # Line 1 is the header.
-        raise SystemExit(f"Anabranch holds out other rows of {table.path} than the other candidates.")
     with tempfile.TemporaryDirectory() as folder:
         run, out, start = Path(folder, "run"), Path(folder, "predictions.csv"), time.perf_counter()
         run_quietly(

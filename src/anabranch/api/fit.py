@@ -23,7 +23,7 @@ from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.scaling import Binary
-from anabranch.errors import using_python_option_names
+from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import VisibleUnits
 from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import Loss
@@ -435,6 +435,11 @@ def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str,
         options["out"] = str(options["out"])
     if options["scale"] == "auto":
         options["scale"] = None
+    if isinstance(options["target"], list | tuple):
+        raise UsageError(
+            f"target takes one column, but got {options['target']!r}. Train one model for each and exclude the others "
+            "with ignore, or pass a pair (features, targets)."
+        )
     for option in ("ignore", "categorical", "numeric"):
         if not isinstance(options[option], str | None):
             options[option] = ",".join(quote_csv_field(str(name)) for name in options[option])

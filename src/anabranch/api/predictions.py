@@ -19,7 +19,7 @@ from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
 from anabranch.types import Batch
 from anabranch.utils.notices import notice, skip_repeated_notices
-from anabranch.utils.table_writer import Chunk, is_parquet, write_table
+from anabranch.utils.table_writer import Chunk, escape_formulas, is_parquet, write_table
 
 MAX_PROBABILITY_COLUMNS = 1000  # with more classes, the per-class probability columns are omitted
 PROBABILITY_FORMAT = "%.6f"
@@ -43,12 +43,15 @@ def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], 
     for content, outputs in predictor.predict_chunks(data, keep=keep):
         assert content.origin is not None
         has_labels = content.y is not None if has_labels is None else has_labels
-        columns: dict[str, Any] = {content.origin.kind: content.origin.places}
+        places = content.origin.places
+        columns: dict[str, Any] = {content.origin.kind: places if typed else _escape_places(places)}
         for name, cells in content.raw_cells.items():
             columns[f"input {name}" if name in _OWN_COLUMNS else name] = cells
         classes = predictor.class_labels(outputs.shape[1]) if predictor.classifies else None
         if has_labels:
             columns["label"] = (np.full(len(outputs), "") if content.y is None else content.y).astype(str)
+            if not typed and classes is None and not isinstance(predictor.model, DBN):
+                columns["label"] = escape_formulas(columns["label"])
             if typed and not isinstance(predictor.model, DBN):
                 with skip_repeated_notices(reported):
                     dtype = outputs.dtype if classes is None else classes.dtype
@@ -66,6 +69,10 @@ def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], 
             columns["probability"] = outputs.max(1)
             _add_probabilities(columns, names, outputs)
         yield columns
+
+
+def _escape_places(places: Array) -> Array:
+    return places if places.dtype.kind in "iu" else escape_formulas(places)
 
 
 def _round_predictions(values: Array, predictor: Predictor) -> Array:
@@ -125,7 +132,13 @@ def _add_probabilities(columns: dict[str, Any], names: Sequence[str], probs: Arr
 
 
 def tabulate_batches(
-    network: nn.Module, batches: Iterable[Batch], names: Sequence[str], outputs: Outputs, origin: Origin | None = None
+    network: nn.Module,
+    batches: Iterable[Batch],
+    names: Sequence[str],
+    outputs: Outputs,
+    origin: Origin | None = None,
+    *,
+    typed: bool = True,
 ) -> Iterator[Chunk]:
     """Yield a classifier's predictions for preprocessed examples, as one chunk of a table per batch.
 
@@ -139,6 +152,7 @@ def tabulate_batches(
         names: Class names.
         outputs: Kind of output layer, which determines whether softmax or sigmoid converts the logits.
         origin: Location of each example in its source file or folder.
+        typed: Whether the table is for Parquet. Otherwise file names are protected from becoming formulas.
     """
     classes, start = np.array(names, object), 0
     for batch in batches:
@@ -147,7 +161,7 @@ def tabulate_batches(
         rows = np.arange(start, start := start + len(probs))
         columns: dict[str, Any] = {"row": rows, "class": classes[probs.argmax(1)], "probability": probs.max(1)}
         if origin:
-            columns[origin.kind] = origin.places[rows]
+            columns[origin.kind] = origin.places[rows] if typed else _escape_places(origin.places[rows])
         if batch.y is not None:
             columns["label"] = classes[batch.y.numpy()]
         _add_probabilities(columns, names, probs)

@@ -30,7 +30,7 @@ from anabranch.training.resume import is_data_missing
 from anabranch.types import Batch
 from anabranch.utils.cores import choose_thread_count, count_usable_cores
 from anabranch.utils.status import logger
-from anabranch.utils.table_writer import write_table
+from anabranch.utils.table_writer import is_parquet, write_table
 
 SplitName = Literal["train", "validation", "test"]
 
@@ -283,7 +283,8 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
     outputs = count_outputs(trained.network, selection, trained.config)
     names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
-    chunks = tabulate_batches(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
+    kind, origin = trained.config.model.outputs, selection.examples.origin
+    chunks = tabulate_batches(trained.network, batches, names, kind, origin, typed=is_parquet(path))
     write_table(chunks, path, PROBABILITY_FORMAT)
     logger.info(f"Predictions written to {path}")
 

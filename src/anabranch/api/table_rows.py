@@ -16,7 +16,7 @@ from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tensors import Array
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
-from anabranch.utils.table_writer import is_parquet, write_table
+from anabranch.utils.table_writer import escape_formulas, is_parquet, write_table
 
 _LEADING_UNITS = ("$", "£", "¥")
 _SIGNIFICANT_DIGITS = 7  # The model computes in float32, so further digits would be noise.
@@ -113,7 +113,7 @@ def write_sampled_rows(
     if not is_parquet(path):
         for name, values, schema in zip(names, columns, schemas, strict=True):
             if values.dtype.kind == "O":
-                frame[name] = values
+                frame[name] = escape_formulas(values)
             elif values.dtype.kind == "M":
                 frame[name] = frame[name].astype(str).where(frame[name].notna())
             elif frame[name].dtype.kind != "b":
@@ -128,7 +128,7 @@ def write_sampled_rows(
     if omitted:
         titles = format_name_list([f"'{column.title}'" for column in omitted])
         notice(f"The samples omit the columns that are not inputs of the RBM: {titles}.")
-    write_table([frame], path)
+    write_table([frame if is_parquet(path) else frame.set_axis(escape_formulas(frame.columns), axis=1)], path)
 
 
 def _spell_number(value: float, schema: ColumnSchema) -> str | None:

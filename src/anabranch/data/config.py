@@ -40,6 +40,9 @@ class Behavior:
         table_layers: Give a DBN smaller default layers if its inputs are not images.
         suited_steps: Allow a default learning rate, momentum and clipping that depend on the model and strategy.
         typed_columns: Infer a type for each column of a table, and preprocess the column according to its type.
+        spreadsheet_notation: Recognize a row of totals, a header of years, (5) and 5- for -5, and limits such as <5.
+        checked_tables: Check a table's values before a column is dropped or a transformation is kept. Stratify its
+            split and keep duplicates together. Use more kinds of dates, and expand many categories per batch.
     """
 
     line_by_line_tables: bool = False
@@ -57,6 +60,8 @@ class Behavior:
     table_layers: bool = True
     suited_steps: bool = True
     typed_columns: bool = True
+    spreadsheet_notation: bool = True
+    checked_tables: bool = True
 
 
 CURRENT = Behavior()

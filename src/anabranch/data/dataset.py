@@ -42,7 +42,7 @@ def check_split(examples: Examples, classes: int, data_name: str) -> None:
             check_labels(examples.labels, classes, data_name)
         elif examples.holds_labels:
             check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {data_name}")
-    if not examples.mapped:
+    if not (examples.mapped or examples.is_coded):
         check_finite(examples.features, None, data_name)
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import get_args
 
 import torch
@@ -17,9 +18,9 @@ from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, keep_ids
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
-from anabranch.data.tables.encoding import CategoryNames, Encoding, encode_examples
+from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
 from anabranch.data.tables.schema import TableSchema
-from anabranch.data.targets import LogScaling, fit_target_scaling
+from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
 from anabranch.data.tensors import ImageShape, index_origin
 from anabranch.data.wrapped_rows import has_computed_order
 from anabranch.errors import DataError, UsageError, flag, unknown_name
@@ -31,6 +32,8 @@ _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")
 _SAMPLE_STREAM = int.from_bytes(b"sample")
 _MAX_HELD_OUT_SEQUENCES = 4096  # of a corpus that is too large to store a permutation of
+_MAX_DENSE_VALUES = 1 << 24  # A table with more inputs in all rows together keeps its categories as codes.
+_MIN_CHECKED_ROWS, _CLEAR_GAIN = 50, 0.8
 _MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor instead of copying it.
 
 
@@ -278,7 +281,12 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
     _check_parts(parts, classes, name)
     train, test, validation = parts.train, parts.test, None
     if test is None and config.test_fraction is not None:
-        train, test = split(train, config.seed, config.test_fraction)
+        choose = None
+        if config.behavior.checked_tables and _is_typed_table(parts):
+            from anabranch.data.tables.holdout import choose_test_rows  # imports pandas
+
+            choose = partial(choose_test_rows, train, parts.columns)
+        train, test = split(train, config.seed, config.test_fraction, choose=choose)
     train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
@@ -322,13 +330,34 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
         dates={index for index, column in enumerate(features) if column.type == "date"},
         integers_as_categories=config.categorical,
         generative=config.generative,
+        checked=config.behavior.checked_tables,
     )
-    encoding = fit_typed_encoding(pooled or division.train, words, division.columns, options)
-    division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, config.dtype)
-    if parts.is_regression and division.train.labels is not None:
-        train = encode_examples(pooled, words, encoding, config.dtype, quiet=True) if pooled else division.train
-        division = division.with_targets(fit_target_scaling(train, config.log_target))
-    return division
+    raw, is_supervised = pooled or division.train, division.train.labels is not None and not config.generative
+
+    def fit_with(options: FitOptions) -> tuple[Encoding, Examples, Scaling | None]:
+        encoding = fit_typed_encoding(raw, words, division.columns, options)
+        train: Examples = code_examples(raw, words, encoding, quiet=True)
+        has_targets = parts.is_regression and raw.labels is not None
+        if has_targets and not options.checked:
+            train = encode_examples(raw, words, encoding, config.dtype, quiet=True)
+        return (
+            encoding,
+            train,
+            fit_target_scaling(train, config.log_target, checked=options.checked) if has_targets else None,
+        )
+
+    encoding, train, targets = fit_with(options)
+    can_check = options.checked and is_supervised and not config.regression and len(raw) >= _MIN_CHECKED_ROWS
+    if can_check and any(column.number and column.number.knots for column in encoding):
+        linear = fit_with(replace(options, compress=False))
+        if bool((estimate_errors(*linear[1:]) < _CLEAR_GAIN * estimate_errors(train, targets)).all()):
+            encoding, _, targets = linear
+    is_large = len(raw) * train.width > _MAX_DENSE_VALUES and train.width > 4 * len(encoding)
+    keep_codes = options.checked and is_supervised and is_large and not config.binarise
+    division = _apply_encoding(
+        _report_encoding(division, encoding), parts, encoding, None if keep_codes else config.dtype
+    )
+    return division.with_targets(targets) if targets else division
 
 
 def _report_encoding(division: DataSplits, encoding: Encoding) -> DataSplits:
@@ -338,9 +367,13 @@ def _report_encoding(division: DataSplits, encoding: Encoding) -> DataSplits:
     return replace(division, notes=(*division.notes, *notes))
 
 
-def _apply_encoding(division: DataSplits, parts: RawSplits, encoding: Encoding, dtype: torch.dtype) -> DataSplits:
+def _apply_encoding(
+    division: DataSplits, parts: RawSplits, encoding: Encoding, dtype: torch.dtype | None
+) -> DataSplits:
+    """Return the splits with inputs of `dtype`, or for None with codes that are expanded per batch."""
+    encode: Callable[..., Examples] = code_examples if dtype is None else partial(encode_examples, dtype=dtype)
     with skip_repeated_notices(set()):
-        division = division.map_splits(lambda part: encode_examples(part, parts.categories or {}, encoding, dtype))
+        division = division.map_splits(lambda part: encode(part, parts.categories or {}, encoding))
     return replace(division, encoding=encoding, kind="table", image_shape=None, shape=None)
 
 
@@ -378,10 +411,17 @@ def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Datas
 watched = with_validation_split  # deprecated
 
 
-def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_STREAM) -> tuple[Examples, Examples]:
+def split(
+    examples: Examples,
+    seed: int,
+    fraction: float,
+    stream: int = _SPLIT_STREAM,
+    choose: Callable[[Tensor, int], Tensor] | None = None,
+) -> tuple[Examples, Examples]:
     """Split `examples` at random into a training set and a held-out set, both in the original row order.
 
-    The split depends only on `seed`, the RNG `stream` and the sizes.
+    The split depends only on `seed`, the RNG `stream` and the sizes, unless `choose` turns the random order and the
+    number of rows into a mask of those to hold out.
     """
     held_out_name = "test" if stream == _SPLIT_STREAM else "validation"
     if not 0 < fraction < 1:
@@ -400,6 +440,9 @@ def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_S
         return train, _select(examples, torch.arange(first, n))
     examples = replace(examples, origin=examples.origin or index_origin(n))
     order = torch.randperm(n, generator=generator(stream, seed))
+    if choose:
+        mask = choose(order, held_out)
+        return _select(examples, (~mask).nonzero().view(-1)), _select(examples, mask.nonzero().view(-1))
     # Sorted rows let a mapped file be read front to back.
     return _select(examples, order[held_out:].sort().values), _select(examples, order[:held_out].sort().values)
 

@@ -111,6 +111,11 @@ class Examples:
         return int(self.features.shape[1])
 
     @property
+    def is_coded(self) -> bool:
+        """Whether `features` holds a table's columns, from which the inputs of a batch are computed."""
+        return False
+
+    @property
     def has_targets(self) -> bool:
         """Whether the labels are targets for a regression or a custom loss rather than class indices."""
         return self.labels is not None and (self.uncounted or self.labels.is_floating_point())

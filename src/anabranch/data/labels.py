@@ -296,7 +296,7 @@ def check_classes(classes: int | None) -> None:
 Problem = Literal["auto", "classification", "regression"]
 """The type of learning problem. "auto" means regression if the labels are fractional or many distinct integers."""
 
-_MAX_AUTO_CLASSES = 20  # With "auto", more distinct integer labels mean regression.
+MAX_AUTO_CLASSES = 20  # With "auto", more distinct integer labels mean regression.
 _MIN_FRACTIONAL_SHARE = (
     0.1  # If a smaller share of the labels is fractional, they count as classes with some bad values.
 )
@@ -328,7 +328,7 @@ def is_regression(y: Array | None, problem: Problem | None, data_name: str) -> b
     decimals = (
         y.dtype.kind == "f" and distinct > 2 and np.mean(np.isfinite(y) & (y != np.round(y))) > _MIN_FRACTIONAL_SHARE
     )
-    if not (decimals or (problem == "auto" and distinct > _MAX_AUTO_CLASSES)):
+    if not (decimals or (problem == "auto" and distinct > MAX_AUTO_CLASSES)):
         return False
     if not decimals:
         notice(

@@ -7,6 +7,7 @@ Format 4 adds the dtype and shape of ids, and only runs on ids write it. Format 
 a table, an encoding that includes the scaling, and the logarithm of targets. Only runs that use one of these write it.
 Format 6 adds how a language model's text was read. Only runs that convert their file or add start tokens write it.
 Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids write it.
+Format 8 adds a column's `notation`, the day of the month, and the correction of a logarithmic target.
 """
 
 import json
@@ -26,7 +27,7 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT, _TEXT_FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 7, 6, 5, 4, 3, 2
+FORMAT, _TOKEN_FORMAT, _TEXT_FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 8, 7, 6, 5, 4, 3, 2
 
 
 @dataclass(frozen=True)
@@ -189,7 +190,14 @@ class DataRecord:
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
         if preparation.text:
-            return FORMAT if preparation.text.token_files else _TEXT_FORMAT
+            return _TOKEN_FORMAT if preparation.text.token_files else _TEXT_FORMAT
+        columns = (*preparation.table.columns, preparation.table.target) if preparation.table else ()
+        if (
+            any(column and column.notation for column in columns)
+            or any(column.date and column.date.monthly for column in preparation.encoding)
+            or getattr(preparation.targets, "correction", None) is not None
+        ):
+            return FORMAT
         if preparation.table or isinstance(preparation.targets, LogScaling):
             return _TYPED_FORMAT
         if preparation.scaling.ids:

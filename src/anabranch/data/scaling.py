@@ -68,6 +68,8 @@ class Scaling:
 
         In-memory features are scaled and converted to `dtype` at once. Memory-mapped features are scaled per batch.
         """
+        if examples.is_coded:  # The encoding includes the scaling.
+            return examples
         if self.ids:
             return replace(examples, ids=self.ids)
         if self.binary:
@@ -93,6 +95,10 @@ class Scaling:
     def inverse_transform(self, values: Tensor) -> Tensor:
         """Convert scaled `values` back to their original units, as float64."""
         return (values.double() - self.shift) / self.scale
+
+    def to_predictions(self, outputs: Tensor) -> Tensor:
+        """Convert the `outputs` of a model of scaled targets to predictions in the original units, as float64."""
+        return self.inverse_transform(outputs)
 
     done = transform  # deprecated
     undone = inverse_transform  # deprecated

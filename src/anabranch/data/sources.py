@@ -28,7 +28,7 @@ from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem, weight_tensor
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, translate_rules
+from anabranch.data.legacy.rules import CURRENT_RULES, STABLE_RULES, UNTYPED_RULES, Rules, translate_rules
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
@@ -62,7 +62,7 @@ def load(
     regression: bool = False,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = CURRENT_RULES,
+    rules: Rules = STABLE_RULES,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
     problem: Problem | None = "classification",
@@ -94,7 +94,8 @@ def load(
             non-negative integer per example is still treated as a class index.
         labels: Name of the column or array that holds the labels. Default: detected.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior, for reproducing the runs of an earlier release.
+        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 5,
+            it is read as `train` and `fit` read it.
         dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
         narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.
             Otherwise they are divided by their maximum, like integer arrays passed from Python.
@@ -123,11 +124,11 @@ def load(
         >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
         (1438, 359, 10, (8, 8))
     """
-    config = build_config(locals())
+    config = build_config(arguments := dict(locals()))
     load_with = partial(_load, name_or_path, test, narrow=narrow, find_ids=find_ids)
     dataset = load_with(config)
     if has_column_types(dataset) and test is None and not _name_typed_options(config):
-        _UNTYPED_LOADERS[dataset] = partial(load_with, replace(config, behavior=translate_rules(UNTYPED_RULES)))
+        _UNTYPED_LOADERS[dataset] = partial(load_with, build_config(arguments | {"rules": UNTYPED_RULES}))
     return dataset
 
 
@@ -156,7 +157,7 @@ def load_unscaled(
     validation_fraction: float = 0.0,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = CURRENT_RULES,
+    rules: Rules = STABLE_RULES,
     names: Sequence[str] | None = None,
     columns: Sequence[str] = (),
     label_column: str | None = None,
@@ -199,6 +200,7 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
     behavior. All other arguments are left to the caller.
     """
     options = {field.name: arguments[field.name] for field in fields(DataConfig) if field.name in arguments}
+    behavior = translate_rules(arguments["rules"])
     schema = Schema(
         encoding=None,
         ignored=tuple(arguments["ignore"]),
@@ -206,8 +208,11 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
         categorical=tuple(arguments["categorical_columns"]),
         numeric=tuple(arguments["numeric_columns"]),
         keep_constant=arguments["generative"],
+        spreadsheet_notation=behavior.spreadsheet_notation,
+        checked=behavior.checked_tables,
+        problem="regression" if arguments.get("regression") else arguments["problem"],
     )
-    config = DataConfig(**options, schema=schema, behavior=translate_rules(arguments["rules"]))
+    config = DataConfig(**options, schema=schema, behavior=behavior)
     if not config.behavior.typed_columns and (names := _name_typed_options(config)):
         raise UsageError(
             f"{flag(names[0])} needs column types, which {flag('rules', arguments['rules'])} does not have. Remove one "

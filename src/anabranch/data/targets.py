@@ -9,14 +9,16 @@ from torch import Tensor
 
 from anabranch.data.config import LogTarget
 from anabranch.data.examples import Examples
-from anabranch.data.scaling import Scaling, fit
+from anabranch.data.scaling import Scaling, affine, fit
 from anabranch.errors import DataError, flag
 
 _LOWER_MARGIN = 1000.0  # The logarithm applies down to the smallest training target divided by this.
 _MIN_SKEWNESS = 1.0
 _MIN_ROWS, _MAX_ROWS, _FOLDS = 50, 5000, 5
 # The logarithm must clearly lower the absolute error. The squared error depends on a few rows, so it is only a veto.
-_MAX_ERROR_RATIOS = (0.9, 1.25)
+# With its correction, it must only hurt neither.
+_MAX_ERROR_RATIOS, _CHECKED_ERROR_RATIOS = (0.9, 1.25), (1.0, 1.0)
+_MAX_CODED_VALUES, _MAX_TREE_INPUTS, _MAX_CLASSES = 1 << 22, 100, 20
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -30,11 +32,18 @@ class LogScaling(Scaling):
         offset: Number added to each target, [outputs]. It is 0 unless the target is 0 in some training rows.
         low: Lower end of the logarithm's range, [outputs].
         high: Upper end of the logarithm's range, [outputs].
+        correction: Logarithm of the factor that turns a predicted geometric mean into the mean, [outputs].
     """
 
     offset: Tensor
     low: Tensor
     high: Tensor
+    correction: Tensor | None = None
+
+    def to_predictions(self, outputs: Tensor) -> Tensor:
+        if self.correction is None:
+            return self.inverse_transform(outputs)
+        return (self.inverse_transform(outputs) + self.offset) * self.correction.exp() - self.offset
 
     def transform(self, stored: Tensor) -> Tensor:
         """Scale the targets `stored`, of shape [n, outputs], and return them as float64."""
@@ -53,7 +62,8 @@ class LogScaling(Scaling):
 
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `read_target_scaling` restores the scaling exactly."""
-        return super().as_json() | {"log": {name: getattr(self, name).tolist() for name in ("offset", "low", "high")}}
+        names = "offset", "low", "high", *["correction"] * (self.correction is not None)
+        return super().as_json() | {"log": {name: getattr(self, name).tolist() for name in names}}
 
 
 def read_target_scaling(content: dict[str, Any]) -> Scaling:
@@ -62,13 +72,17 @@ def read_target_scaling(content: dict[str, Any]) -> Scaling:
     if "log" not in content:
         return plain
     offset, low, high = (torch.tensor(content["log"][name], dtype=torch.float64) for name in ("offset", "low", "high"))
-    return LogScaling(plain.scale, plain.shift, plain.span, plain.says, offset=offset, low=low, high=high)
+    correction = torch.tensor(x, dtype=torch.float64) if (x := content["log"].get("correction")) else None
+    return LogScaling(
+        plain.scale, plain.shift, plain.span, plain.says, offset=offset, low=low, high=high, correction=correction
+    )
 
 
-def fit_target_scaling(train: Examples, log_target: LogTarget) -> Scaling:
+def fit_target_scaling(train: Examples, log_target: LogTarget, *, checked: bool = False) -> Scaling:
     """Fit a standardization to the targets of `train`, or to their logarithms.
 
-    For "auto", the features of `train` must be encoded, because they take part in the decision.
+    For "auto", the features of `train` must be encoded, because they take part in the decision. With `checked`,
+    predictions are corrected for the logarithm.
 
     Raises:
         DataError: `log_target` is "yes", and a target is negative.
@@ -82,16 +96,67 @@ def fit_target_scaling(train: Examples, log_target: LogTarget) -> Scaling:
                 f"Cannot use {flag('log_target', 'yes')}, because the smallest target is {smallest:g}. Remove the "
                 "option, or make the targets non-negative."
             )
-        return _fit_logarithm(targets, plain)
+        return _correct(_fit_logarithm(targets, plain), train) if checked else _fit_logarithm(targets, plain)
     if log_target == "no" or smallest <= 0 or len(train) < _MIN_ROWS:
         return plain
     if not bool((plain.transform(targets).pow(3).mean(0) > _MIN_SKEWNESS).all()):
         return plain
     logarithm = _fit_logarithm(targets, plain)
-    sample = train.take(torch.arange(0, len(train), math.ceil(len(train) / _MAX_ROWS)), torch.float64)
+    x, y = _take_sample(train)
+    log_error, plain_error = (_cross_validate(x, y, scaling, checked=checked) for scaling in (logarithm, plain))
+    limits = torch.tensor(_CHECKED_ERROR_RATIOS if checked else _MAX_ERROR_RATIOS)[:, None]
+    if not bool((log_error < limits * plain_error).all()):
+        return plain
+    return _correct(logarithm, train) if checked else logarithm
+
+
+def estimate_errors(train: Examples, scaling: Scaling | None) -> Tensor:
+    """Return the errors of a linear model on held-out rows of `train`, [2]. `scaling` is None for classes."""
+    x, y = _take_sample(train)
+    if scaling is None:
+        y, scaling = (y[:, None] == y.unique()[:_MAX_CLASSES]).double(), affine(1.0)
+    return _cross_validate(x, y, scaling, checked=True).mean(1)
+
+
+def _take_sample(train: Examples) -> tuple[Tensor, Tensor]:
+    count = min(_MAX_ROWS, _MAX_CODED_VALUES // train.width) if train.is_coded else _MAX_ROWS
+    sample = train.take(torch.arange(0, len(train), math.ceil(len(train) / max(count, _MIN_ROWS))), torch.float64)
     assert sample.y is not None
-    log_error, plain_error = (_cross_validate(sample.x, sample.y, scaling) for scaling in (logarithm, plain))
-    return logarithm if bool((log_error < torch.tensor(_MAX_ERROR_RATIOS)[:, None] * plain_error).all()) else plain
+    return sample.x, sample.y
+
+
+def _correct(scaling: LogScaling, train: Examples) -> LogScaling:
+    """Return `scaling` with the mean of the exponentiated residuals as its correction.
+
+    They are those of held-out rows, under the better of a linear model and boosted trees. These stand in for the model.
+    """
+    from sklearn.ensemble import HistGradientBoostingRegressor
+    from sklearn.linear_model import Ridge
+
+    x, y = _take_sample(train)
+    if len(x) < 2 * _FOLDS:
+        return scaling
+    corrections = []
+    for scaled, scale in zip(scaling.transform(y).T, scaling.scale.expand(y.shape[1]), strict=True):
+        linear = _predict_held_out(Ridge(), x, scaled)
+        informative = x.std(0).argsort(descending=True, stable=True)[:_MAX_TREE_INPUTS]
+        trees = HistGradientBoostingRegressor(max_iter=40, learning_rate=0.2, max_leaf_nodes=15, early_stopping=False)
+        residuals = scaled - linear, scaled - _predict_held_out(trees, x[:, informative], scaled)
+        corrections.append(_smear(min(residuals, key=lambda each: float(each.square().mean())) / scale))
+    return replace(scaling, correction=torch.stack(corrections))
+
+
+def _smear(residuals: Tensor) -> Tensor:
+    """Return the logarithm of the mean of exp(`residuals`) over the rows, without the sway of a single extreme one."""
+    limit = residuals.topk(2, dim=0).values[-1]
+    return residuals.minimum(limit).exp().mean(0).log()
+
+
+def _predict_held_out(model: Any, x: Tensor, y: Tensor) -> Tensor:
+    from sklearn.model_selection import PredefinedSplit, cross_val_predict
+
+    folds = PredefinedSplit(torch.arange(len(x)).numpy() % _FOLDS)
+    return torch.from_numpy(cross_val_predict(model, x.numpy(), y.numpy(), cv=folds)).view_as(y)
 
 
 def _fit_logarithm(targets: Tensor, plain: Scaling) -> LogScaling:
@@ -105,16 +170,16 @@ def _fit_logarithm(targets: Tensor, plain: Scaling) -> LogScaling:
     return LogScaling(scaling.scale, scaling.shift, scaling.span, says, offset=offset, low=low, high=high)
 
 
-def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling) -> Tensor:
+def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling, *, checked: bool) -> Tensor:
     """Return the absolute and squared error of a ridge regression, in original units, [2, outputs].
 
     A linear model is a cheap stand-in for the network. It gains from the logarithm if the effects multiply.
     """
     from sklearn.linear_model import Ridge
-    from sklearn.model_selection import PredefinedSplit, cross_val_predict
 
-    folds = PredefinedSplit(torch.arange(len(x)).numpy() % _FOLDS)
-    predicted = cross_val_predict(Ridge(), x.numpy(), scaling.transform(targets).numpy(), cv=folds)
+    predicted = _predict_held_out(Ridge(), x, scaled := scaling.transform(targets))
+    if isinstance(scaling, LogScaling):
+        scaling = replace(scaling, correction=_smear((scaled - predicted) / scaling.scale) if checked else None)
     # Otherwise one row with extreme features would decide against the logarithm.
-    bounded = scaling.inverse_transform(torch.from_numpy(predicted).view_as(targets)).clamp(*targets.aminmax(dim=0))
+    bounded = scaling.to_predictions(predicted).clamp(*targets.aminmax(dim=0))
     return torch.stack([(bounded - targets).abs().mean(0), (bounded - targets).square().mean(0)])

@@ -15,7 +15,7 @@ from anabranch.data import DataRecord, Dataset, Examples, Fingerprint, compute_f
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.legacy.arrays import apply_legacy_scaling
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules
+from anabranch.data.legacy.rules import CURRENT_RULES, TYPED_RULES, UNTYPED_RULES, Rules
 from anabranch.data.sources import has_column_types
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.objectives.numerics import Numerics
@@ -138,12 +138,14 @@ def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirect
     """
     if not folder.config.is_file() or not (config := folder.read_config()).data.data.startswith(PYTHON_OBJECT_PREFIX):
         return None
-    if config.run.rules != CURRENT_RULES:
+    if config.run.rules not in (TYPED_RULES, CURRENT_RULES):
         return config.run.rules
     # The run does not store the argument `rules` of `anabranch.load`, but its encoding of a table shows it.
     stored = data_note.preparation
     was_untyped = stored is not None and stored.kind == "table" and stored.table is None
-    return UNTYPED_RULES if was_untyped and has_column_types(dataset) else None
+    if not has_column_types(dataset):
+        return None
+    return UNTYPED_RULES if was_untyped else TYPED_RULES if config.run.rules == TYPED_RULES else None
 
 
 def check_table_encoding(dataset: Dataset, folder: RunDirectory) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from anabranch.data import Dataset
-from anabranch.data.legacy.rules import UNTYPED_RULES
+from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.data.sources import has_column_types
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.objectives.numerics import FLOAT32
@@ -23,7 +23,7 @@ from anabranch.utils.notices import Notice, notice
 def match_model_width(
     dataset: Dataset, config: Config, reload: Callable[[Config], Dataset], module: nn.Module | None = None
 ) -> Dataset:
-    """Return `dataset`, or the same table without column types if the model accepts only that encoding.
+    """Return `dataset`, or the same table under earlier rules if the model accepts only their encoding.
 
     The choice is not stored as an option: a resumed run makes it again, and data.json records its result.
 
@@ -45,22 +45,24 @@ def match_model_width(
 
     if accepts(dataset):
         return dataset
-    untyped = None
-    # If this fails too, the model's own error is the one to report.
-    with suppress(UsageError, DataError), exclusive(warnings.catch_warnings(record=True)) as caught:
-        warnings.simplefilter("always", Notice)
-        untyped = reload(config.with_options(rules=UNTYPED_RULES))
-    if untyped is None or untyped.train.width == dataset.train.width or not accepts(untyped):
-        return dataset
-    notice(
-        f"The model takes {untyped.train.width} inputs, but the column types of {dataset.name} give "
-        f"{dataset.train.width}. The table is read again without them, as in earlier releases "
-        f"({flag('rules', UNTYPED_RULES)}). To use the column types, give the model {dataset.train.width} inputs."
-    )
-    for warning in caught:
-        if warning.category is Notice:
-            notice(str(warning.message))
-    return untyped
+    for rules in (TYPED_RULES, UNTYPED_RULES):
+        older = None
+        # If this fails too, the model's own error is the one to report.
+        with suppress(UsageError, DataError), exclusive(warnings.catch_warnings(record=True)) as caught:
+            warnings.simplefilter("always", Notice)
+            older = reload(config.with_options(rules=rules))
+        if older is None or older.train.width == dataset.train.width or not accepts(older):
+            continue
+        notice(
+            f"The model takes {older.train.width} inputs, but the column types of {dataset.name} give "
+            f"{dataset.train.width}. The table is read again as in earlier releases ({flag('rules', rules)}). To use "
+            f"the current rules, give the model {dataset.train.width} inputs."
+        )
+        for warning in caught:
+            if warning.category is Notice:
+                notice(str(warning.message))
+        return older
+    return dataset
 
 
 def _can_run(module: nn.Module, dataset: Dataset) -> bool:

@@ -147,8 +147,8 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
         "test_data": lambda old, new: (old is None) == (new is None) or stored.model.description.is_language_model,
         "model": _is_same_model,
         "optimizer": lambda old, new: old == new or all(isinstance(each, ReplacedOptimizer) for each in (old, new)),
-        # The run was started with version 2, whose meaning in that release now has another number.
-        "rules": lambda old, new: old == new or (old in (3, UNTYPED_RULES) and new in (CURRENT_RULES, UNTYPED_RULES)),
+        # The run was started with the default of its release, which called it 2.
+        "rules": lambda old, new: old == new or (old in (2, 3, 4) and new in (2, UNTYPED_RULES, CURRENT_RULES)),
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (

@@ -1,5 +1,6 @@
 """Streaming of tables to CSV and Parquet files, one chunk of rows at a time."""
 
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
@@ -19,6 +20,7 @@ Chunk = Mapping[str, Any]
 STANDARD_OUTPUT = Path("-")
 _PARQUET_SUFFIXES = (".parquet", ".pq")
 _OTHER_SUFFIXES = (".feather", ".arrow", ".xlsx", ".xls", ".json", ".jsonl", ".npy", ".npz", ".gz", ".zip")
+_NUMBER = re.compile(r"[-+][.,]?\d[\d.,]*(e[-+]?\d+)?%?", re.IGNORECASE)
 _CSV_CELLS = 1 << 18  # Cells formatted at a time. Each becomes a Python object.
 
 
@@ -65,6 +67,17 @@ def write_table(chunks: Iterable[Chunk], path: Path, float_format: str = "%s") -
                 return _write_parquet(chunks, binary)
         with target.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
             return write_csv(chunks, file, float_format)
+
+
+def escape_formulas(cells: Iterable[Any]) -> Any:
+    """Return `cells` as an array, with an apostrophe before each text that a spreadsheet would take for a formula."""
+
+    @cache
+    def escape(cell: Any) -> Any:
+        is_formula = isinstance(cell, str) and cell.lstrip().startswith(("=", "+", "-", "@"))
+        return f"'{cell}" if is_formula and not _NUMBER.fullmatch(cell.strip()) else cell
+
+    return np.array([escape(cell) for cell in cells], object)
 
 
 def write_csv(chunks: Iterable[Chunk], file: TextIO, float_format: str = "%s") -> int:

@@ -74,6 +74,9 @@ class Schema:
         keep: Columns whose cells are returned unparsed in `Content.raw_cells`, given like `ignored`.
         keep_constant: Whether text columns with a single value are features, as a model of the data needs. They always
             are in a table without labels.
+        spreadsheet_notation: The flag of that name in `Behavior`.
+        checked: `Behavior.checked_tables`.
+        problem: The user's choice between classes and regression, if there is one.
     """
 
     columns: tuple[str, ...] = ()
@@ -87,6 +90,9 @@ class Schema:
     numeric: tuple[str, ...] = ()
     keep: tuple[str, ...] = ()
     keep_constant: bool = False
+    spreadsheet_notation: bool = False
+    checked: bool = False
+    problem: str | None = None
 
     def is_typed(self, *, typed_columns: bool) -> bool:
         """Return whether the table's columns have types: stored ones, or new ones if `typed_columns` is set."""

@@ -1,23 +1,31 @@
 """Compatibility settings for each version of the data loading behavior, whose number is stored as `rules`."""
 
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, cast
 
 from anabranch.data.config import CURRENT, Behavior
+from anabranch.utils.fields import DefaultInt
 
-Rules = Literal[1, 2, 3, 4]
+Rules = Literal[1, 2, 3, 4, 5]
 """Version of the rules that read files, number classes, scale features and choose defaults.
 
-In chronological order, the versions are 1 (release 0.1.0), 3, 4 and 2 (this release). The current version is always
-2, so a 2 that an earlier release has stored is translated when it is read.
+In chronological order, the versions are 1 (release 0.1.0), 3, 4, 2 (release 0.2) and 5. Up to release 0.2, each stored
+its own as 2, so an older 2 is translated when it is read.
 """
-CURRENT_RULES: Rules = 2
+CURRENT_RULES: Rules = 5
 TODAY = CURRENT_RULES  # deprecated
+
+TYPED_RULES: Rules = 2
+"""The first version in which table columns had types."""
+
+STABLE_RULES = cast(Rules, DefaultInt(TYPED_RULES))
+"""The default of `load`, on whose inputs users' own loops rely: version 2, without its misreading of rows and cells."""
 
 UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
 
-_UNTYPED = Behavior(typed_columns=False)
+_TYPED = Behavior(spreadsheet_notation=False, checked_tables=False)
+_UNTYPED = replace(_TYPED, typed_columns=False)
 _INTERMEDIATE = replace(
     _UNTYPED,
     line_by_line_tables=True,
@@ -46,4 +54,6 @@ def translate_rules(rules: Rules) -> Behavior:
 
     `rules` is the version number.
     """
-    return {1: _FIRST_RELEASE, 2: CURRENT, 3: _INTERMEDIATE, 4: _UNTYPED}[rules]
+    if rules is STABLE_RULES:
+        return replace(_TYPED, spreadsheet_notation=True)
+    return {1: _FIRST_RELEASE, 2: _TYPED, 3: _INTERMEDIATE, 4: _UNTYPED, 5: CURRENT}[rules]

@@ -20,7 +20,7 @@ from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import LazyArray
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, translate_rules
+from anabranch.data.legacy.rules import STABLE_RULES, UNTYPED_RULES, Rules, translate_rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.conversion import arrays_from_pair, arrays_from_torch, match_input_form
@@ -97,7 +97,7 @@ def as_dataset(
     own_module: bool = False,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = CURRENT_RULES,
+    rules: Rules = STABLE_RULES,
     reload_each_epoch: bool = False,
     anew: bool = False,  # deprecated
     length: int | None = None,
@@ -135,7 +135,8 @@ def as_dataset(
             `scale="auto"` scales only 8-bit integers and the arrays that `as_pictures` accepts.
         labels: Name of the column or array that holds the labels. Default: detected.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior, for reproducing the runs of an earlier release.
+        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 5,
+            it is read as `train` and `fit` read it.
         reload_each_epoch: Whether the items of a PyTorch dataset are read again in every epoch instead of once.
         anew: Deprecated alias of `reload_each_epoch`.
         length: Number of examples per epoch for an `IterableDataset`.

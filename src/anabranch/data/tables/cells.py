@@ -4,25 +4,27 @@ import re
 
 import numpy as np
 
-from anabranch.data.tables.dates import parse_date, parse_duration, series_to_seconds, to_seconds
-from anabranch.data.tables.numerals import is_missing, parse_any_number, parse_number, split_unit
+from anabranch.data.tables.dates import parse_compact_date, parse_date, parse_duration, series_to_seconds, to_seconds
+from anabranch.data.tables.numerals import is_missing, parse_any_number, parse_number, remove_marks, split_unit
 from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tables.table import Factors, Table, merge_equal, shorten_cell
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
 BOOLEANS = {"false": 0, "true": 1}
-DURATION = "duration"
+DURATION, MARKED, COMPACT = "duration", "marked", "compact"
 _ZERO_FRACTION = re.compile(r"(-?\d+)\.0")
 
 
 def parse_cell(text: str, column: ColumnSchema) -> float | int | None:
     """Return the value of a cell in a numeric or date column, or None if it has none."""
     if column.type == "date":
-        date = parse_date(text, day_first=column.day_first)
+        date = parse_compact_date(text) if column.notation == COMPACT else None
+        date = date or parse_date(text, day_first=column.day_first)
         return None if date is None else to_seconds(date, column.zone)
     if column.unit == DURATION:
         return parse_duration(text)
+    text = remove_marks(text) if column.notation == MARKED else text
     if (number := parse_number(text, column.decimal)) is not None:
         return number
     digits, unit = split_unit(text)
@@ -66,9 +68,11 @@ def invalid_cell_error(table: Table, index: int, row: int, text: str, column: Co
     )
 
 
-def read_categories(table: Table, index: int) -> Factors:
+def read_categories(table: Table, index: int, *, unify_spaces: bool = False) -> Factors:
     """Return the categories of a feature column, with "" for missing values, and the code of each row."""
     values, codes = table.factorize(index)
+    if unify_spaces:  # such as no-break spaces
+        values, codes = merge_equal([" ".join(value.split()) for value in values], codes)
     # pandas writes the integers of a column as floats as soon as one is missing.
     if all(_ZERO_FRACTION.fullmatch(value) for value in values if value):
         return merge_equal([value.removesuffix(".0") for value in values], codes)

@@ -36,6 +36,7 @@ _MAX_TAIL_SAMPLE = 100_000
 _BLOCK_VALUES = 1 << 21
 
 _DAILY_HARMONICS, _YEARLY_HARMONICS = 3, 2
+_CHECKED_YEARS = 1.5  # Until the seasons repeat, yearly waves can also express a straight trend.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,12 +49,16 @@ class FitOptions:
         dates: Indices of the date columns.
         integers_as_categories: Whether integer columns are one-hot encoded, unless they hold only 0 and 1.
         generative: Whether the model describes the table itself, so that rare categories matter.
+        checked: `Behavior.checked_tables`. The scaling "standard" then does not clip.
+        compress: Whether far tails may be compressed.
     """
 
     scale: Scale
     dates: Collection[int] = ()
     integers_as_categories: bool = False
     generative: bool = False
+    checked: bool = False
+    compress: bool = True
 
 
 def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[str], options: FitOptions) -> Encoding:
@@ -75,6 +80,8 @@ def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[st
             columns.append(_fit_number(name, values, options))
     if options.scale in ("standard", "robust"):
         columns = _standardize(columns, train, options)
+    if options.checked and options.scale == "standard":
+        columns = [replace(column, number=column.number and replace(column.number, clip=False)) for column in columns]
     return tuple(columns)
 
 
@@ -169,7 +176,7 @@ def _fit_number(name: str, stored: Array, options: FitOptions, steps: Sequence[f
     if _stays_binary(number, options):
         fill = float(round(fill))
     elif options.scale != "none":
-        if options.scale in ("auto", "robust"):
+        if options.scale in ("auto", "robust") and options.compress:
             number = _fit_tails(number, present[:: 1 + len(present) // _MAX_TAIL_SAMPLE])
         low, high = _compress_range(number)
         number = replace(number, center=low, spread=(high - low) or 1.0)
@@ -251,8 +258,11 @@ def _fit_date(name: str, seconds: Array, options: FitOptions) -> Column:
     weekly = span >= 13 * DAY and len(weekdays) > 1 and np.median(np.diff(days)) < 28
     calendar = Calendar(
         daily=min(_DAILY_HARMONICS, hours // 2) if span >= DAY else 0,
-        yearly=min(_YEARLY_HARMONICS, months // 2) if span >= 0.9 * YEAR else 0,
+        yearly=min(_YEARLY_HARMONICS, months // 2)
+        if span >= (_CHECKED_YEARS if options.checked else 0.9) * YEAR
+        else 0,
         weekdays=weekdays if weekly else (),
         unit_interval=unit_interval,
+        monthly=bool(options.checked and not options.generative and span >= 90 * DAY and np.median(np.diff(days)) < 28),
     )
     return replace(column, date=calendar)

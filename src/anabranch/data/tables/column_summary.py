@@ -66,5 +66,5 @@ def _list_details(column: Column) -> list[str]:
         return ["constant"]
     if date := column.date:
         cycles = {"trend": True, "time of day": date.daily, "weekday": date.weekdays, "time of year": date.yearly}
-        return [name for name, used in cycles.items() if used]
+        return [name for name, used in (cycles | {"day of the month": date.monthly}).items() if used]
     return ["tails compressed"] if column.number and column.number.knots else []

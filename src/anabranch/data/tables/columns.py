@@ -64,13 +64,20 @@ class Calendar:
         daily: Number of harmonics of the time of day, each with a sine and a cosine input.
         yearly: Number of harmonics of the time of year.
         weekdays: Weekdays that have a one-hot input, where Monday is 0.
-        unit_interval: Whether the sines and cosines are mapped from [-1, 1] to [0, 1].
+        unit_interval: Whether the sines, cosines and the day of the month are mapped from [-1, 1] to [0, 1].
+        monthly: Whether the day of the month is an input. It follows the harmonics.
     """
 
     daily: int = 0
     yearly: int = 0
     weekdays: Sequence[int] = ()
     unit_interval: bool = False
+    monthly: bool = False
+
+    @property
+    def continuous(self) -> int:
+        """The number of inputs before the weekdays."""
+        return 2 * len(self.periods) + self.monthly
 
     @property
     def periods(self) -> list[float]:
@@ -113,7 +120,7 @@ class Column:
         if self.categories:
             return [max(self.slots) + 1 if self.slots else len(self.categories)]
         date = self.date or Calendar()
-        return [1] * (1 + 2 * len(date.periods)) + [len(date.weekdays)] * bool(date.weekdays) + [1] * self.indicator
+        return [1] * (1 + date.continuous) + [len(date.weekdays)] * bool(date.weekdays) + [1] * self.indicator
 
     @property
     def units(self) -> list[Unit]:
@@ -122,7 +129,7 @@ class Column:
             return ["category"] * self.width
         date = self.date or Calendar()
         units: list[Unit] = ["binary" if self.number and self.number.is_binary else "continuous"]
-        units += ["continuous"] * (2 * len(date.periods))
+        units += ["continuous"] * date.continuous
         units += ["category"] * len(date.weekdays)
         units += ["binary"] * self.indicator
         return units
@@ -160,7 +167,10 @@ class Column:
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict. An untyped column has only the fields that earlier releases know."""
         always = "name", "categories", "fill", "indicator"
-        return {name: value for name, value in asdict(self).items() if name in always or value not in (None, ())}
+        content = asdict(self)
+        if self.date and not self.date.monthly:
+            del content["date"]["monthly"]
+        return {name: value for name, value in content.items() if name in always or value not in (None, ())}
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "Column":

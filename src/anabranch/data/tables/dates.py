@@ -63,6 +63,12 @@ def parse_date(text: str, *, day_first: bool) -> datetime | None:
     return None
 
 
+def parse_compact_date(text: str) -> datetime | None:
+    """Parse a date such as 20240131. Return None if `text` is not one."""
+    match = re.fullmatch(r"(19\d\d|20\d\d)(\d\d)(\d\d)(?:\.0)?", text, re.ASCII)
+    return parse_date("-".join(match.groups()), day_first=False) if match else None
+
+
 def find_day_orders(texts: Iterable[str]) -> tuple[set[bool], str]:
     """Return the values of `day_first` that some of the dates require, and a date that both values read differently."""
     orders, example = set[bool](), ""

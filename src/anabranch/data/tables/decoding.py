@@ -74,7 +74,7 @@ def _align_with_cycles(trend: Array, cycles: Array, date: Calendar) -> Array:
         time_of_day = np.arctan2(sine, cosine) / math.tau * DAY
         trend = time_of_day + DAY * ((trend - time_of_day) / DAY).round()
     if date.weekdays:
-        start = 2 * len(date.periods)
+        start = date.continuous
         weekday = np.array(date.weekdays)[cycles[:, start : start + len(date.weekdays)].argmax(1)]
         # Midnight may have been rounded down to the previous day: by very little if the waves gave the time.
         days = np.floor((trend + (0.05 if date.daily else DAY / 100)) / DAY)

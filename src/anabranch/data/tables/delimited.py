@@ -21,10 +21,12 @@ from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Header, Schema, TableReader, default_schema
 from anabranch.data.labels import find_name_indices
 from anabranch.data.tables.detection import detect as detect_layout
+from anabranch.data.tables.detection import detect_with_years
 from anabranch.data.tables.encoding import CategoryNames
 from anabranch.data.tables.extraction import extract_content, extract_with_sidecar
 from anabranch.data.tables.matching import find_text_columns
 from anabranch.data.tables.numerals import is_number
+from anabranch.data.tables.roles import check_width
 from anabranch.data.tables.svmlight import read_svmlight
 from anabranch.data.tables.table import Table, downcast_frame
 from anabranch.data.tables.text import (
@@ -72,6 +74,8 @@ def read_table(
     schema = schema or default_schema(typed_columns=behavior.typed_columns)
     if schema.table and detect is detect_layout:
         detect = partial(_detect_with_schema, schema, None)
+    elif schema.spreadsheet_notation and detect is detect_layout:
+        detect = detect_with_years
     with translate_read_errors(path):
         with open_decompressed(path) as file:
             declared = detect_encoding(file, path)
@@ -224,6 +228,7 @@ class _TableParser:
         rows = [line for line in lines if line.strip()]
         if len(rows) == 1 and len(rows[0]) > BLOCK:
             raise DataError(f"{path} is a single line of {len(rows[0]):,} characters. Put each row on its own line.")
+        check_width(1 + max(rows[-1].count(mark) for mark in ",;\t|") if rows else 0, path)  # Detection would be slow.
         self._layout = detect("".join(lines))
         self._skipped: list[str] = []
         self._line_count, self._padded = 0, False

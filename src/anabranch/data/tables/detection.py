@@ -191,6 +191,7 @@ def parse_comment_header(above: list[str], width: int) -> tuple[str, ...] | None
     return None
 
 
+_YEAR = re.compile(r"(?:1[89]|20)\d\d")
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)
 _ARFF = re.compile(r"^@data\b", re.IGNORECASE | re.MULTILINE)
 _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re.IGNORECASE)
@@ -239,6 +240,23 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
     decimal = "," if infer_decimal_marks(cell for cells in best.rows for cell in cells) == {","} else "."
     layout = replace(best.layout, notes=(*best.layout.notes, *_describe_alternatives(best, candidates)))
     return replace(layout, decimal=decimal, names=names if len(names) == layout.width > 0 else layout.names)
+
+
+def detect_with_years(text: str) -> TableLayout:
+    """Like `detect`, but take a first row of rising years for the header if other rows rarely have such numbers."""
+    if (layout := detect(text)).names:
+        return layout
+    lines = split_lines(text)[layout.preamble_lines :]
+    first, *rows = [cells for _, cells in islice(iter_records(lines, layout.separator), _SAMPLED_ROWS)] or [[]]
+    years = {index: cell for index, cell in enumerate(first) if is_number(cell)}
+    below = [row[index] for row in rows for index in years if index < len(row)]
+    is_rising = len(years) > 1 and all(before < after for before, after in pairwise(years.values()))
+    if not (is_rising and all(map(_YEAR.fullmatch, years.values()))) or 10 * sum(
+        map(bool, map(_YEAR.fullmatch, below))
+    ) >= len(below):
+        return layout
+    note = "the first row has years, and is treated as the header. If it is data, use --header no"
+    return replace(layout := detect(text, "yes"), notes=(*layout.notes, note))
 
 
 def _describe_alternatives(best: _Candidate, candidates: Sequence[_Candidate]) -> Iterator[str]:

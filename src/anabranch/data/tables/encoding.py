@@ -6,7 +6,7 @@
 import math
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, fields, replace
 from decimal import Decimal
 
 import numpy as np
@@ -27,6 +27,7 @@ from anabranch.data.tables.columns import (
     is_typed,
     without_scaling,
 )
+from anabranch.errors import flag
 from anabranch.utils.notices import notice
 
 __all__ = [
@@ -107,6 +108,8 @@ def _list_inputs(column: Column) -> Iterator[tuple[str, int, float]]:
     date = column.date or Calendar()
     yield "value", -1, 0.0
     yield from ((f"wave {k}", -1, 0.0) for k in range(2 * len(date.periods)))
+    if date.monthly:
+        yield "day", -1, 0.0
     yield from (("weekday", slot, 1 / len(date.weekdays)) for slot in range(len(date.weekdays)))
     if column.indicator:
         yield "missing", -1, 0.0
@@ -171,6 +174,7 @@ class _Dates(nn.Module):
     slots: Tensor
     wave_column: Tensor
     waves: Tensor
+    lowest: Tensor
 
     def __init__(self, columns: dict[int, Column]) -> None:
         super().__init__()
@@ -184,6 +188,9 @@ class _Dates(nn.Module):
             waves += [(*wave, amplitude, 1 - amplitude) for wave in harmonics]
             wave_column += [position] * len(harmonics)
             self.outputs += [(index, f"wave {k}") for k in range(len(harmonics))]
+        self._has_days = any(date.monthly for date in dates)
+        self.outputs += [(index, "day") for index in columns] * self._has_days
+        _register(self, torch.float64, lowest=[0.0 if date.unit_interval else -1.0 for date in dates])
         slots = [date.weekdays.index(day) if day in date.weekdays else -1 for date in dates for day in range(7)]
         _register(self, torch.int64, index=list(columns), wave_column=wave_column, first=range(0, len(slots), 7))
         _register(self, torch.float64, fill=[column.fill for column in columns.values()], slots=slots, waves=waves)
@@ -193,11 +200,21 @@ class _Dates(nn.Module):
         x = torch.where(x.isnan(), self.fill, x)
         days = (x / DAY).floor() + EPOCH_WEEKDAY  # These constants are exact in float32.
         slots = self.slots[self.first + (days - 7 * (days / 7).floor()).long().clamp(0, 6)]
-        if not len(self.waves):
-            return slots
-        frequency, phase, amplitude, offset = self.waves.unbind(1)
-        waves = (x.index_select(1, self.wave_column) * frequency + phase).sin() * amplitude + offset
-        return torch.cat([slots, waves], 1)
+        outputs = [slots]
+        if len(self.waves):
+            frequency, phase, amplitude, offset = self.waves.unbind(1)
+            outputs.append((x.index_select(1, self.wave_column) * frequency + phase).sin() * amplitude + offset)
+        if self._has_days:
+            outputs.append(self.lowest + (1 - self.lowest) * _count_days_in_month(days - EPOCH_WEEKDAY) / 30)
+        return torch.cat(outputs, 1)
+
+
+def _count_days_in_month(days: Tensor) -> Tensor:
+    """Return the day of the month, from 0, for `days` since 1970. Years begin in March, so leap days come last."""
+    days = days + 719_468  # since 1 March of the year 0
+    days = days - (146_097 * ((4 * days + 3) / 146_097).floor() / 4).floor()  # in the century
+    days = days - (1461 * ((4 * days + 3) / 1461).floor() / 4).floor()  # in the year
+    return days - ((153 * ((5 * days + 2) / 153).floor() + 2) / 5).floor()  # Five months have 153 days.
 
 
 class _Categories(nn.Module):
@@ -226,6 +243,37 @@ class _Categories(nn.Module):
         x = torch.where(x.isnan(), self.missing, x)
         known = (x >= 0) & (x < self.count) & (x == x.floor())
         return self.slots[torch.where(known, x + self.first, torch.zeros_like(x)).long()]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class CodedExamples(Examples):
+    """Table rows as `encoder` takes them, which become model inputs only when a batch is read."""
+
+    encoder: Encoder
+
+    @property
+    def width(self) -> int:
+        return len(self.encoder.source)
+
+    @property
+    def is_coded(self) -> bool:
+        return True
+
+    def _values(self, stored: Tensor, dtype: torch.dtype) -> Tensor:
+        inputs, step = torch.empty(len(stored), self.width, dtype=dtype), max(16, _BLOCK_VALUES // self.width)
+        for start in range(0, len(stored), step):
+            inputs[start : start + step] = self.encoder(stored[start : start + step])
+        return inputs
+
+
+def code_examples(
+    examples: Examples, category_names: CategoryNames, encoding: Encoding, *, quiet: bool = False
+) -> CodedExamples:
+    """Like `encode_examples`, but with one stored value for each column."""
+    stored = examples.features if examples.rows is None else examples.features[examples.rows]
+    own = {field.name: getattr(examples, field.name) for field in fields(Examples)}
+    coded = {"features": index_categories(stored, category_names, encoding, quiet=quiet), "rows": None}
+    return CodedExamples(**own | coded, encoder=Encoder(encoding))
 
 
 def encode_examples(
@@ -344,7 +392,8 @@ def _describe_far(column: Column, example: float) -> str:
     seen, limits = (f"always {low}", low) if column.is_constant else (f"{low} to {high}", f"[{lower}, {upper}]")
     return (
         f"values far outside its training range ({seen}), such as {_format_value(column, example)}. "
-        f"{'Their trend is' if column.is_date else 'They are'} clipped to {limits}"
+        f"{'Their trend is' if column.is_date else 'They are'} clipped to {limits}. To extrapolate, train a new "
+        f"run with {flag('scale', 'standard')}"
     )
 
 
@@ -405,6 +454,8 @@ def _match_categories(names: Sequence[str], column: Column) -> list[int]:
     known = {name.lstrip("0") or "0": number for number, name in enumerate(categories) if name.isdecimal()}
     known |= {name.casefold(): number for number, name in enumerate(categories)}
     known |= {name: number for number, name in enumerate(categories)}
+    # Our own samples have an apostrophe before what looks like a formula.
+    names = [" ".join(text.removeprefix("'").split()) if tolerant and text not in known else text for text in names]
     return [known.get(text, known.get(text.casefold(), numbers.get(_parse_number(text), -1))) for text in names]
 
 

@@ -64,8 +64,22 @@ def frame_content(frame: Any, labels: str | None, schema: Schema, behavior: Beha
     """
     from anabranch.data.tables import extraction, table
 
-    typed = schema.is_typed(typed_columns=behavior.typed_columns)
+    typed, frame = schema.is_typed(typed_columns=behavior.typed_columns), _with_date_index(frame, labels, schema)
     return extraction.extract_content(table.table_from_frame(frame, typed=typed), labels, schema, behavior)
+
+
+def _with_date_index(frame: Any, labels: str | None, schema: Schema) -> Any:
+    """Return `frame` with an index of dates as one more column, if training uses it. `labels` keeps its meaning."""
+    pd, index = sys.modules["pandas"], frame.index
+    name = str(index.name or "date index")
+    is_wanted = schema.checked if schema.table is None else name in (column.name for column in schema.table.features)
+    has_names = not isinstance(frame.columns, pd.RangeIndex)
+    if not (is_wanted and has_names and isinstance(index, pd.DatetimeIndex | pd.PeriodIndex)) or name in frame.columns:
+        return frame
+    frame = frame.copy(deep=False)
+    dates = index.to_timestamp() if isinstance(index, pd.PeriodIndex) else index
+    frame.insert(0 if str(labels).lower() == "last" else frame.shape[1], name, dates)
+    return frame
 
 
 def table_content(
@@ -106,7 +120,7 @@ def _typed_content(data: Any, labels: str | None, schema: Schema, weights: Array
         y = pd.Series(y) if y.ndim == 1 else y
     # An array remains for one-hot labels, and for several targets in each row.
     target = typed.Target(table.table_from_frame(y.to_frame(), typed=True), 0) if isinstance(y, pd.Series) else y
-    rows = table.table_from_frame(frame, typed=True)
+    rows = table.table_from_frame(_with_date_index(frame, labels, schema), typed=True)
     content = typed.extract_typed(rows, labels if frame is data else "none", schema, target, weights)
     if frame is not data:
         content = replace(content, label_column=str(getattr(data[1], "name", None) or ""))

@@ -10,8 +10,9 @@ from typing import Literal
 import numpy as np
 import pandas as pd
 
-from anabranch.data.tables.cells import BOOLEANS, DURATION, parse_cell
-from anabranch.data.tables.dates import find_day_orders, parse_date, parse_duration, zone_name
+from anabranch.data.formats.content import Schema
+from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, parse_cell
+from anabranch.data.tables.dates import find_day_orders, parse_compact_date, parse_date, parse_duration, zone_name
 from anabranch.data.tables.numerals import (
     infer_decimal_marks,
     is_currency,
@@ -19,6 +20,7 @@ from anabranch.data.tables.numerals import (
     is_number,
     parse_any_number,
     parse_number,
+    remove_marks,
     split_unit,
 )
 from anabranch.data.tables.schema import ColumnSchema
@@ -42,8 +44,8 @@ _GROUPED = re.compile(r"\d\.\d{3}(?!\d)")
 class TypeInference:
     """Infers the types of the columns of one table, and collects notes about doubtful decisions in `notes`."""
 
-    def __init__(self, table: Table, notes: list[str]) -> None:
-        self.table, self.notes = table, notes
+    def __init__(self, table: Table, notes: list[str], schema: Schema | None = None) -> None:
+        self.table, self.notes, self._schema = table, notes, schema or Schema()
 
     def infer(self, index: int, override: Override = None, *, is_target: bool = False) -> ColumnSchema:
         """Return the schema of a column, judging by its own values only. A target is numeric or categorical."""
@@ -61,6 +63,8 @@ class TypeInference:
             return replace(column, unit=DURATION)
         if kind == "M" and not override:
             return replace(column, type="date", zone=zone_name(table.column(index).dt.tz))
+        if not (override or is_target) and self.has_compact_dates(index):
+            return replace(column, type="date", notation=COMPACT)
         if table.is_parsed(index):
             return replace(column, decimal=table.decimal or ".")
         values, codes = table.strings(index)
@@ -78,7 +82,7 @@ class TypeInference:
             return self._categorical(column) if is_target and not override else replace(column, dtype="bool")
         codes = "" if override else self._describe_codes(column, cells, is_target=is_target)
         if not codes:
-            if typed := self._as_numbers(column, cells, forced=bool(override)):
+            if typed := self._as_marked(column, cells) or self._as_numbers(column, cells, forced=bool(override)):
                 return typed
             if override:
                 raise DataError(
@@ -119,6 +123,31 @@ class TypeInference:
     def _padded_columns(self) -> int:
         texts = (self.table.strings(index)[0] for index in self.table.columns if self.table.kind(index) == "O")
         return sum(any(map(PADDED.fullmatch, values)) for values in texts)
+
+    def has_compact_dates(self, index: int) -> bool:
+        """Return whether all cells are dates such as 20240131. Few other numbers of eight digits are valid dates."""
+        if not self._schema.checked:
+            return False
+        first = str(next(frame for frame in self.table.frames if len(frame))[index].iloc[0]).strip()
+        if not (is_missing(first) or parse_compact_date(first)):
+            return False
+        cells = [text for text in self.table.strings(index)[0] if not is_missing(text)]
+        return len(cells) > 2 and all(map(parse_compact_date, cells))
+
+    def _as_marked(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
+        """Return the column as numeric if some of its amounts are written as (5), 5- or <5."""
+        marked = [text for text in cells if remove_marks(text) != text] if self._schema.spreadsheet_notation else []
+        # Among a few whole numbers, such cells are grades or age groups.
+        if not marked or (len(cells) <= _FEW_VALUES and not any(re.search(r"\d[.,]\d", text) for text in cells)):
+            return None
+        plain = Counter[str]()
+        for text, count in cells.items():
+            plain[remove_marks(text)] += count
+        if not (typed := self._as_numbers(column, plain, forced=False)):
+            return None
+        subject = f"{self.table.describe_column(column.position)} of {self.table.path}"
+        self.notes.append(f"Reading cells such as '{marked[0]}' in {subject} as {remove_marks(marked[0])}")
+        return replace(typed, notation=MARKED)
 
     def _as_numbers(self, column: ColumnSchema, cells: dict[str, int], *, forced: bool) -> ColumnSchema | None:
         """Return the column as numeric, or None if too many of its cells are not numbers."""
@@ -236,7 +265,8 @@ class TypeInference:
     def _locate(self, index: int, text: str) -> str:
         """Describe the first cell of a column that contains `text`."""
         values, codes = self.table.strings(index)
-        return self.table.describe_cell(index, int(np.argmax(codes == values.index(text))))
+        code = next(code for code, value in enumerate(values) if text in (value, remove_marks(value)))
+        return self.table.describe_cell(index, int(np.argmax(codes == code)))
 
     def _reject_lists(self, index: int, cells: dict[str, int]) -> None:
         """Raise `DataError` if each cell has several numbers, which are features and not an identifier."""

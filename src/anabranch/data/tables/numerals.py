@@ -110,3 +110,14 @@ def split_unit(text: str) -> tuple[str, str]:
 def is_currency(unit: str) -> bool:
     """Return whether `unit` is the sign or code of a currency."""
     return bool(re.fullmatch(_CURRENCY, unit))
+
+
+_MARKED = re.compile(r"\((?P<bracketed>[\d.,][^()]*)\)|(?P<trailing>[\d.,].*?) ?[-\u2212]|[<>≤≥]=? ?(?P<limit>.+)")
+
+
+def remove_marks(text: str) -> str:
+    """Return "-5" for "(5)" and "5-", and "5" for a limit such as "<5". Any other text is unchanged."""
+    if not (match := _MARKED.fullmatch(text)):
+        return text
+    plain = match["limit"] or f"-{match['bracketed'] or match['trailing']}"
+    return text if parse_any_number(split_unit(plain)[0]) is None else plain

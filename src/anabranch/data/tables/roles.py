@@ -4,6 +4,7 @@ import difflib
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -27,6 +28,7 @@ _ID_NAME = re.compile(
 _CAMEL_CASE_ID = re.compile(r".*[a-z](?:Id|ID)")  # PassengerId
 _UNLABELED_WORDS = {"test", "x", "features", "unlabeled", "unlabelled"}
 _MAX_CLASSES = 100  # Maximum number of classes in a column that is recognized as labels by its values alone.
+MAX_COLUMNS = 100_000
 _MAX_LISTED = 12
 _MISSING_SENTINELS = (-99, -999, -9999, -99999)
 
@@ -103,8 +105,18 @@ def is_one_to_one(codes: Array, labels: Array) -> bool:
 
 def check_has_rows(table: Table, schema: Schema) -> None:
     """Raise `DataError` if the table is empty. With stored column types, a row may consist of missing values."""
+    check_width(table.width, table.path)
     if not len(table) or not (table.columns or (schema.table and table.width)):
         raise DataError(f"Found no data rows in {table.path}. Provide a table with at least one row.")
+
+
+def check_width(columns: int, path: Path) -> None:
+    """Raise `DataError` if a table has more than `MAX_COLUMNS` columns."""
+    if columns > MAX_COLUMNS:
+        raise DataError(
+            f"{path} has about {columns:,} columns, but the limit is {MAX_COLUMNS:,}. If its rows are the features, "
+            "transpose it. Otherwise save it as an array in a .npy file."
+        )
 
 
 def check_several_columns(table: Table, labels: str | None) -> None:
@@ -171,7 +183,8 @@ def resolve_column(table: Table, labels: str, option: str = "labels") -> int | N
     Return None if `labels` is "none".
     """
     names = list(table.names or [])
-    for normalize in (str, str.lower):
+    normalizations: list[Callable[[str], str]] = [str, str.lower, lambda name: " ".join(name.lower().split())]
+    for normalize in normalizations:
         matches = [index for index in table.columns if names and normalize(names[index]) == normalize(labels)]
         if len(matches) > 1:
             raise UsageError(
@@ -261,16 +274,18 @@ def _is_unlabeled(table: Table, names: list[str]) -> bool:
     return numbered or bool(_UNLABELED_WORDS & set(re.split(r"[^a-z]+", table.path.name.split(".")[0].lower())))
 
 
+def has_id_name(name: str) -> bool:
+    """Return whether `name` is usual for a column of IDs."""
+    return bool(_ID_NAME.fullmatch(name.strip()) or _CAMEL_CASE_ID.fullmatch(name.strip()))
+
+
 def is_id_column(table: Table, index: int) -> bool:
     """Return whether a column contains only row numbers or IDs.
 
     With a header, it must have an ID-like name and nearly unique values. Without one, only the first column qualifies.
     """
     if table.names:
-        name = table.names[index].strip()
-        if not _ID_NAME.fullmatch(name) and not _CAMEL_CASE_ID.fullmatch(name):
-            return False
-        return distinct_fraction(table, index) > 0.9
+        return has_id_name(table.names[index]) and distinct_fraction(table, index) > 0.9
     if index != table.columns[0] or len(table.columns) < 3 or table.kind(index) not in "iu" or len(table) < 3:
         return False
     values = table.numbers(index).astype(np.int64)

@@ -33,6 +33,8 @@ class ColumnSchema:
         missing_words: Words that stand for a missing number or date, besides the usual ones such as "NA".
         fragile_share: Share of the rows whose category, such as "None", `pandas.read_csv` would read as missing.
         spellings: Numeric labels as they are written, such as "1.0", if that is not as plain integers.
+        notation: "marked" if numbers may be written as (5) or 5- for -5, or as limits such as <5. "compact" for dates
+            such as 20240131.
     """
 
     name: str
@@ -48,6 +50,7 @@ class ColumnSchema:
     missing_words: tuple[str, ...] = ()
     fragile_share: float = 0.0
     spellings: tuple[str, ...] = ()
+    notation: str = ""
 
     @property
     def title(self) -> str:

@@ -8,10 +8,10 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.labels import PLAUSIBLE_CLASSES, find_name_indices, weight_tensor
+from anabranch.data.labels import MAX_AUTO_CLASSES, PLAUSIBLE_CLASSES, find_name_indices, weight_tensor
 from anabranch.data.tables import matching, roles
 from anabranch.data.tables.cells import parse_cell, read_categories, read_numbers
-from anabranch.data.tables.exclusion import find_identifiers, find_label_copies
+from anabranch.data.tables.exclusion import check_identifiers, find_identifiers, find_label_copies, has_totals
 from anabranch.data.tables.inference import MAX_PADDED_COLUMNS, PADDED, Override, TypeInference
 from anabranch.data.tables.numerals import is_missing
 from anabranch.data.tables.schema import FEATURE_TYPES, ColumnSchema, ColumnType, TableSchema
@@ -21,6 +21,7 @@ from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.formatting import format_count
 
 _REQUESTED, _WEIGHTS = "as requested", "sample weights"
+_IDENTIFIERS, _COPIES = "row numbers or IDs", "same information as the labels"
 
 
 class Target(NamedTuple):
@@ -49,6 +50,12 @@ def extract_typed(
         raise DataError(
             f"Found {count:,} labels for the {len(table):,} rows of {table.path}. Provide one for each row."
         )
+    if schema.spreadsheet_notation and target is None and weights is None and not schema.width and has_totals(table):
+        note = f"Skipping {table.locate_row(len(table) - 1)} of {table.path}, which holds the totals of the other rows."
+        rows = np.arange(len(table) - 1)
+        table = table.with_text(_find_padded(table)).take(rows)
+        content = extract_typed(table, labels, schema)
+        return replace(content, notes=(note, *content.notes), rows=rows if content.rows is None else content.rows)
     if schema.table is None:
         return _read_training_table(table, labels, schema, target, weights)
     return _read_new_table(table, labels, schema, schema.table, target)
@@ -81,7 +88,7 @@ def _read_training_table(
     column = None
     if isinstance(target, Target):
         target, column = _infer_target(
-            target, None if label_index is None else overrides.get(label_index), counted, notes
+            target, None if label_index is None else overrides.get(label_index), counted, notes, schema
         )
         column = replace(column, position=-1 if label_index is None else label_index)
     y, rows = _read_labeled_rows(table, target, column, notes)
@@ -90,13 +97,14 @@ def _read_training_table(
     counted = None if weights is None or weights.all() or not weights.any() else np.flatnonzero(weights)
     sample, indices = _take(table, counted), [index for index in range(table.width) if index != label_index]
     sample_y = y if y is None or counted is None else y[counted]
-    columns = _infer_columns(sample, indices, unused, overrides, sample_y, notes, keep_constant=schema.keep_constant)
+    columns = _infer_columns(sample, indices, unused, overrides, sample_y, notes, schema)
     if counted is not None:
         columns = [_with_all_strays(table, column) for column in columns]
     known = TableSchema(tuple(columns), column)
     features = {column.position: column for column in known.features}
     roles.check_has_features(table, list(features))
-    return replace(_build_content(table, features, known, label_index, notes), y=y, rows=rows, weights=weights)
+    content = _build_content(table, features, known, label_index, notes, unify_spaces=schema.checked)
+    return replace(content, y=y, rows=rows, weights=weights)
 
 
 def _take(table: Table, rows: Array | None) -> Table:
@@ -167,13 +175,13 @@ def _guess_label_column(table: Table, columns: list[int], overrides: dict[int, O
 
 
 def _infer_target(
-    target: Target, override: Override, counted: Array | None, notes: list[str]
+    target: Target, override: Override, counted: Array | None, notes: list[str], schema: Schema
 ) -> tuple[Target, ColumnSchema]:
     """Infer the type of the target from the `counted` rows, and return it with a table that has its spelling."""
     table, index = target
     if table.kind(index) == "b" or (table.padded and table.kind(index) in "iu"):
         table = table.with_text([index])
-    column = TypeInference(_take(table, counted), notes).infer(index, override, is_target=True)
+    column = TypeInference(_take(table, counted), notes, schema).infer(index, override, is_target=True)
     if column.type == "ignored":
         raise DataError(f"Found no labels in {table.describe_column(index)} of {table.path}. Select another column.")
     if counted is not None:
@@ -257,24 +265,32 @@ def _infer_columns(
     overrides: dict[int, Override],
     y: Array | None,
     notes: list[str],
-    *,
-    keep_constant: bool,
+    schema: Schema,
 ) -> list[ColumnSchema]:
     """Return the schema of each of the columns `indices`, and add a note for each kind of column that is excluded."""
     excluded: dict[int | None, tuple[ColumnType, str]] = {
         index: ("ignored", reason) for index, reason in unused.items()
     }
     open_ = [index for index in indices if index in table.columns and index not in unused and index not in overrides]
-    undated = [index for index in open_ if table.kind(index) not in "mM"]
-    excluded |= dict.fromkeys(find_identifiers(table, undated), ("identifier", "row numbers or IDs"))
-    inference = TypeInference(table, notes)
+    inference, is_regression = TypeInference(table, notes, schema), schema.checked and _holds_amounts(y, schema.problem)
+    undated = [index for index in open_ if table.kind(index) not in "mM" and not inference.has_compact_dates(index)]
+    if schema.checked and y is not None and y.ndim == 1:
+        identifiers, counters = check_identifiers(table, undated, y, is_regression=is_regression)
+    else:
+        identifiers, counters = find_identifiers(table, undated), []
+    excluded |= dict.fromkeys(identifiers, ("identifier", _IDENTIFIERS))
+    if counters:
+        notes.append(
+            f"Using {roles.describe_columns(table, counters)} of {table.path}, which may number the rows but predicts "
+            f"the target. If it is no feature, exclude it with {flag('ignore')}"
+        )
     columns = {index: inference.infer(index, overrides.get(index)) for index in indices if index not in excluded}
     usable = [index for index in open_ if index in columns and columns[index].type in FEATURE_TYPES]
     if y is not None and y.ndim == 1:
-        copies = find_label_copies(table, usable, y)
+        copies = find_label_copies(table, usable, y, is_regression=is_regression)
         if len(copies) < sum(column.type in FEATURE_TYPES for column in columns.values()):
-            excluded |= dict.fromkeys(copies, ("ignored", "same information as the labels"))
-    if y is not None and not keep_constant and len(table) > 1:
+            excluded |= dict.fromkeys(copies, ("ignored", _COPIES))
+    if y is not None and not schema.keep_constant and len(table) > 1:
         constant = [
             index for index in usable if columns[index].type == "categorical" and len(table.strings(index)[0]) == 1
         ]
@@ -286,11 +302,23 @@ def _infer_columns(
     for index, column in sorted(columns.items()):
         if column.type not in FEATURE_TYPES and index not in unused and (column.name or index in table.columns):
             by_reason.setdefault(column.reason, []).append(index)
+    remedies = dict.fromkeys(
+        (_IDENTIFIERS, _COPIES), f". To train on it, use {flag('numeric')} or {flag('categorical')}"
+    )
     notes[:0] = [
-        f"Ignoring {roles.describe_columns(table, group)} of {table.path}: {reason}"
+        f"Ignoring {roles.describe_columns(table, group)} of {table.path}: {reason}{remedies.get(reason, '')}"
         for reason, group in by_reason.items()
     ]
     return [columns[index] for index in indices]
+
+
+def _holds_amounts(y: Array | None, problem: str | None) -> bool:
+    """Return whether the targets are those of a regression, before `labels.is_regression` reports that."""
+    if y is None or y.dtype.kind not in "iuf":
+        return False
+    return (
+        problem == "regression" or bool((y % 1).any()) or (problem == "auto" and len(np.unique(y)) > MAX_AUTO_CLASSES)
+    )
 
 
 def _read_new_table(
@@ -321,7 +349,7 @@ def _read_new_table(
         column = known.target if label_index is None else columns.get(label_index)
         if isinstance(target, Target) and (column is None or target.table is not table):
             override: Override = None if column is None else "numeric" if column.type == "numeric" else "categorical"
-            target, inferred = _infer_target(target, override, None, notes)
+            target, inferred = _infer_target(target, override, None, notes, schema)
             column = column if column and column.type == "categorical" else inferred
         y, rows = _read_labeled_rows(table, target, column, notes)
     table = _take(table, rows)
@@ -396,13 +424,19 @@ def _match_unknown_columns(
 
 
 def _build_content(
-    table: Table, features: dict[int, ColumnSchema], known: TableSchema, label_index: int | None, notes: list[str]
+    table: Table,
+    features: dict[int, ColumnSchema],
+    known: TableSchema,
+    label_index: int | None,
+    notes: list[str],
+    *,
+    unify_spaces: bool = False,
 ) -> Content:
     """Return the `features` (by column index) as one matrix in a `Content` without labels, emptying the table."""
     indices, converted, words = list(features), dict[int, Array](), dict[int, list[str]]()
     for position, (index, column) in enumerate(features.items()):
         if column.type == "categorical":
-            words[position], converted[index] = read_categories(table, index)
+            words[position], converted[index] = read_categories(table, index, unify_spaces=unify_spaces)
         elif column.type == "date" or not table.is_parsed(index):
             converted[index] = read_numbers(table, index, column)
     incomplete = [index for index, values in converted.items() if np.isnan(values).any()]

@@ -8,7 +8,7 @@ from typing import Any
 
 from anabranch.api.inputs import FitInputs
 from anabranch.data import Dataset
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
+from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.network import spread_over_link, with_worker_per_site
 from anabranch.experiments.comparison.objects import RunObjects
@@ -323,7 +323,7 @@ def read_terms(folder: Path) -> dict[str, Any] | None:
         raise unreadable_error(path, remedy)
     if stored.get("format", 1) not in range(1, FORMAT + 1):
         raise UsageError(f"{path} was written by a newer release of Anabranch. Upgrade, or choose another --out.")
-    if stored.get("format", 1) < 3 and stored.get("rules") == CURRENT_RULES:
+    if stored.get("format", 1) < 3 and stored.get("rules") == TYPED_RULES:
         stored["rules"] = UNTYPED_RULES
     return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
 

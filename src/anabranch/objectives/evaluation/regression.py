@@ -58,4 +58,5 @@ def evaluate_regressor(network: nn.Module, batches: Iterable[Batch], scaling: Sc
     """Run `network` on the batches, and return its predictions and the targets with the target `scaling` undone."""
     with evaluating(network):
         pairs = [(batch.y.cpu(), batch.through(network).cpu()) for batch in batches if batch.y is not None]
-    return RegressionResult(*(scaling.inverse_transform(torch.cat(parts)) for parts in zip(*pairs, strict=True)))
+    targets, outputs = (torch.cat(parts) for parts in zip(*pairs, strict=True))
+    return RegressionResult(scaling.inverse_transform(targets), scaling.to_predictions(outputs))

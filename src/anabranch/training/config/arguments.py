@@ -379,6 +379,12 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
         known, _ = parser.parse_known_args(list(arguments))
     except argparse.ArgumentError:
         return base  # An option lacks its value, which the full parser reports.
+    for name in ("--target", "--labels"):
+        if len(values := list(dict.fromkeys(find_values(arguments, name)))) > 1:
+            raise UsageError(
+                f"{name} takes one column, but got {' and '.join(map(repr, values))}. Train one model for each, and "
+                "exclude the others with --ignore."
+            )
     base = base.with_options(model="mlp") if known.target else base
     sources = _apply_config_sources(known, base)
     rules = next((number for number in get_args(Rules) if str(number) == known.rules), sources.run.rules)

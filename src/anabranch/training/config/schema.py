@@ -386,7 +386,7 @@ class RunOptions:
     At the end, compare the speed with the processor's peak, even for a single worker."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    2 is current. Older runs use 1, 3 or 4, and keep that version when resumed (see docs/reference/compatibility.md)."""
+    5 is current. Older runs use 1 to 4, and keep that version when resumed (see docs/reference/compatibility.md)."""
 
     @property
     def behavior(self) -> Behavior:

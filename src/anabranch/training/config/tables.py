@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
+from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, unknown_name
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
@@ -81,8 +81,8 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     is_stored_run = tables.keys() >= set(GROUPS)
     if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
         base = apply_tables(base, {"run": {"rules": RELEASE_0_1_DEFAULTS.run.rules}}, str(path))
-    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == CURRENT_RULES:
-        # Every release stores its own rules as version 2. The options that it lacks show which release it was.
+    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == TYPED_RULES:
+        # Up to 0.2, each release stored its own rules as version 2. The options that it lacks show which it was.
         if "steps" not in tables["training"]:
             run_table["rules"] = 3
         elif isinstance(tables["data"], dict) and "log_target" not in tables["data"]:
