@@ -128,7 +128,9 @@ def test_gpt_reads_other_encodings_as_bytes(tmp_path):
 
 
 def test_other_models_read_a_txt_file_as_a_table(tmp_path):
-    (path := tmp_path / "table.txt").write_text("a b label\n" + "0.1 0.2 0\n0.3 0.4 1\n" * 10)
+    (path := tmp_path / "table.txt").write_text(
+        "a b label\n" + "".join(f"0.{n} 0.{n * n} {n % 2}\n" for n in range(20))
+    )
     data = load_data(Config().with_options(data=str(path), model="mlp"))
     assert (data.train.width, data.classes) == (2, 2)
 

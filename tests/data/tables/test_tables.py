@@ -15,7 +15,7 @@ from anabranch.data.formats.content import Content
 from anabranch.data.legacy.rules import UNTYPED_RULES, translate_rules
 from anabranch.data.tables import delimited
 from anabranch.data.tables.delimited import read_table
-from anabranch.errors import DataError, UsageError
+from anabranch.errors import DataError, UsageError, flag
 
 X = [[1.5, 2.0], [0.25, 1000.0], [-3.0, 4.5]]
 Y = ["a", "b", "a"]
@@ -272,7 +272,8 @@ def test_table_reader_reports_what_it_ignored_or_guessed(tmp_path: Path) -> None
     """It reports ignored columns, a guessed label column and a guessed text encoding."""
     path = write_table(tmp_path, "1,0.5,u\n2,0.7,v\n3,0.9,u\n")
     assert read_table(path).notes == (
-        f"Ignoring column 1 of {path}: row numbers or IDs.",
+        f"Ignoring column 1 of {path}: row numbers or IDs. To train on it, use {flag('numeric')} or "
+        f"{flag('categorical')}.",
         f"Using column 3 of {path} as the labels, because it is the only text column.",
     )
     path = write_table(tmp_path, "a,remarks,label\n1,,2\n2,,3\n")

@@ -127,7 +127,7 @@ def read_content(
         return _table_readers(behavior)[format_suffix(path)](path, labels, schema)
     if schema is not None and format_suffix(path) in _SVMLIGHT_SUFFIXES:
         return _svmlight_reader(behavior)(path, labels, schema)
-    readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # Users may have added to FORMATS.
+    readers = FORMATS if behavior.typed_columns else FORMATS | _readers(behavior)  # Users may have changed FORMATS.
     reader = readers.get(format_suffix(path)) or _sniff_binary_reader(path)
     if reader is not None:
         return reader(path, labels)

@@ -455,7 +455,10 @@ def _match_categories(names: Sequence[str], column: Column) -> list[int]:
     known |= {name.casefold(): number for number, name in enumerate(categories)}
     known |= {name: number for number, name in enumerate(categories)}
     # Our own samples have an apostrophe before what looks like a formula.
-    names = [" ".join(text.removeprefix("'").split()) if tolerant and text not in known else text for text in names]
+    names = [
+        " ".join(text.removeprefix("'").split()) if tolerant and text.casefold() not in known else text
+        for text in names
+    ]
     return [known.get(text, known.get(text.casefold(), numbers.get(_parse_number(text), -1))) for text in names]
 
 

@@ -110,7 +110,7 @@ class DataOptions:
     """How to scale the features.
     auto: to [0, 1], unless they are already in that range; images with one common range, tables column by column.
     minmax: always to [0, 1].
-    standard: to mean 0 and variance 1.
+    standard: to mean 0 and variance 1. New values are never clipped.
     robust: like standard, but the columns of a table are also corrected for skew and outliers."""
     binarise: Annotated[Binary | None, tyro.conf.arg(metavar="{threshold,inverted,sampled}")] = None
     """Convert the scaled features to 0 or 1, as likelihood benchmarks do.

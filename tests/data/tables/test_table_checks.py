@@ -1,0 +1,163 @@
+"""What `train` and `fit` check in a table before they drop a column, split the rows or transform a value."""
+
+import datetime
+import json
+import warnings
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from sklearn.ensemble import ExtraTreesClassifier, ExtraTreesRegressor
+
+import anabranch
+from anabranch.data import CURRENT_RULES
+from anabranch.data.tables.encoding import _count_days_in_month
+from anabranch.errors import DataError, UsageError
+from anabranch.utils.notices import Notice
+from anabranch.utils.table_writer import escape_formulas
+
+NAMES = ["id", "ID", "day", "index", "financial_aid", "user_id", "rowId", "key", "no", "number", "year", "Unnamed", "x"]
+
+
+def load(frame, path, **options):
+    """Return the dataset of `frame` as `train` reads it, and the notices."""
+    frame.to_csv(path, index=False)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", Notice)
+        data = anabranch.load(str(path), **{"labels": "y", "problem": "auto", "rules": CURRENT_RULES} | options)
+    return data, " ".join(str(each.message) for each in caught)
+
+
+def score_memorizer(data):
+    """Return the test R², or the share of the majority's errors avoided, of a model that knows its training rows."""
+    train, test = (part.take(torch.arange(len(part)), torch.float64) for part in (data.train, data.test))
+    if data.train.has_targets:
+        model = ExtraTreesRegressor(15, random_state=0).fit(train.x, train.y.ravel())
+        return model.score(test.x, test.y.ravel())
+    accuracy = ExtraTreesClassifier(15, random_state=0).fit(train.x, train.y).score(test.x, test.y)
+    return 1 - (1 - accuracy) / (1 - float(test.y.bincount().max()) / len(test.y))
+
+
+def draw_table(seed, *, has_signal):
+    rng = np.random.default_rng(seed)
+    rows = int(rng.integers(300, 600))
+    kinds = [np.arange(rows), rng.permutation(3 * rows)[:rows], rng.normal(size=rows), rng.integers(0, 40, rows)]
+    cause = kinds[seed % 4]
+    y = (cause - cause.mean()) / cause.std() * has_signal + 0.1 * rng.normal(size=rows)
+    frame = pd.DataFrame(dict(zip(rng.permutation(NAMES)[:3], [cause, *rng.normal(size=(2, rows))], strict=True)))
+    frame["y"] = y if seed // 4 % 2 else np.where(y > 0, "high", "low")
+    repeats = rng.choice(["none", "copies", "visits"])
+    if repeats != "none":
+        frame = frame.loc[frame.index.repeat(rng.integers(2, 5, rows))].reset_index(drop=True)
+    if repeats == "visits":  # The same subject is measured again.
+        frame[frame.columns[2]] += 0.01 * rng.normal(size=len(frame))
+    frame = frame.sample(frac=1, random_state=seed) if rng.integers(2) else frame
+    return frame[rng.permutation(frame.columns)]
+
+
+@pytest.mark.parametrize("seed", range(32))
+def test_a_signal_survives_any_column_name_row_order_and_duplicates(seed, tmp_path):
+    data, notices = load(draw_table(seed, has_signal=True), tmp_path / "t.csv", seed=seed)
+    assert score_memorizer(data) > 0.6, notices
+
+
+@pytest.mark.parametrize("seed", range(32))
+def test_noise_does_not_score_far_above_chance_without_a_warning(seed, tmp_path):
+    data, notices = load(draw_table(seed, has_signal=False), tmp_path / "t.csv", seed=seed)
+    assert score_memorizer(data) < 0.3 or "may be too good" in notices
+
+
+def test_independent_rows_get_no_warning_and_each_class_its_share(tmp_path):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame(
+        {"a": rng.normal(size=200), "b": rng.integers(0, 5, 200), "y": ["rare"] * 10 + ["usual"] * 190}
+    )
+    for seed in range(5):
+        data, notices = load(frame, tmp_path / "t.csv", seed=seed)
+        assert "too good" not in notices
+        assert data.test.labels.bincount().tolist() == [2, 38]
+
+
+def test_row_numbers_of_a_table_sorted_by_class_are_dropped(tmp_path):
+    frame = pd.DataFrame({"n": range(90), "a": np.random.default_rng(0).normal(size=90), "y": np.repeat([*"abc"], 30)})
+    data, notices = load(frame, tmp_path / "t.csv")
+    assert data.train.width == 1
+    assert "row numbers or IDs. To train on it" in notices
+
+
+@pytest.mark.parametrize(("cell", "value"), [("(12.5)", -12.5), ("12.5-", -12.5), ("<0.32", 0.32)])
+@pytest.mark.parametrize("options", [{}, {"rules": CURRENT_RULES}])
+def test_spreadsheet_notation_is_read_as_numbers(cell, value, options, tmp_path):
+    cells = [cell if row % 3 == 0 else f"{row}.25" for row in range(60)]
+    pd.DataFrame({"a": cells, "y": [0, 1] * 30}).to_csv(path := tmp_path / "t.csv", index=False)
+    with pytest.warns(Notice, match="Reading cells such as"):
+        data = anabranch.load(str(path), labels="y", scale="none", **options)
+    values = torch.cat([data.train.features, data.test.features])[:, 0]
+    assert sorted(values.tolist()) == pytest.approx(sorted(row + 0.25 if row % 3 else value for row in range(60)))
+
+
+def test_a_row_of_totals_is_skipped_but_a_large_last_row_is_not(tmp_path):
+    frame = pd.DataFrame(np.random.default_rng(0).uniform(1, 9, (40, 3)).round(2), columns=["a", "b", "y"])
+    for factor, rows in (1, 40), (1.01, 41):
+        data, notices = load(pd.concat([frame, (factor * frame.sum()).to_frame().T]), tmp_path / "t.csv")
+        assert len(data.train) + len(data.test) == rows
+        assert ("holds the totals" in notices) == (rows == 40)
+
+
+def test_day_of_the_month_follows_the_calendar():
+    days = np.arange(-40_000, 60_000)
+    expected = [(datetime.date(1970, 1, 1) + datetime.timedelta(int(day))).day - 1 for day in days]
+    assert _count_days_in_month(torch.from_numpy(days).double()).tolist() == expected
+
+
+def test_load_keeps_the_inputs_of_release_0_2_and_a_model_of_that_width_trains(tmp_path):
+    dates = pd.date_range("2022-01-01", periods=400)
+    pd.DataFrame({"day": dates, "y": dates.day / 3}).to_csv(path := str(tmp_path / "t.csv"), index=False)
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        default, old, new = (
+            anabranch.load(path, labels="y", problem="auto", **rules) for rules in ({}, {"rules": 2}, {"rules": 5})
+        )
+    assert torch.equal(default.train.features, old.train.features)
+    assert default.train.width != new.train.width
+    with pytest.warns(Notice) as caught:
+        anabranch.fit(torch.nn.Linear(old.train.width, 1), path, target="y", epochs=1, progress=False)
+    assert any("rules=2" in str(each.message) for each in caught)
+
+
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
+def test_a_stored_run_predicts_the_mean_of_a_logarithmic_target(tmp_path):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"a": rng.normal(size=3000), "day": 20240101 + rng.integers(0, 28, 3000)})
+    frame["y"] = np.exp(frame["a"] + rng.normal(size=3000))  # The median is 61% of the mean.
+    out = tmp_path / "run"
+    trained = anabranch.fit("mlp", frame, target="y", log_target="yes", epochs=5, out=out, progress=False)
+    predicted = anabranch.Predictor.load(out).predict(frame)
+    assert np.array_equal(predicted, trained.predict(frame))
+    assert predicted.sum() / frame["y"].sum() == pytest.approx(1, abs=0.15)
+    assert json.loads((out / "data.json").read_text())["format"] == 8
+
+
+def test_categories_of_a_large_table_stay_codes_and_give_the_same_batches(tmp_path, monkeypatch):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"a": [f"c{n}" for n in rng.integers(0, 30, 900)], "b": rng.normal(size=900)})
+    frame["y"] = rng.integers(0, 2, 900)
+    dense, _ = load(frame, tmp_path / "t.csv")
+    monkeypatch.setattr("anabranch.data.division._MAX_DENSE_VALUES", 100)
+    coded, _ = load(frame, tmp_path / "t.csv")
+    assert (coded.train.features.shape[1], coded.train.width) == (2, dense.train.width)
+    rows = torch.arange(0, 700, 7)
+    assert torch.equal(coded.train.take(rows, torch.float32).x, dense.train.take(rows, torch.float32).x)
+
+
+def test_too_many_columns_and_several_targets_are_refused(tmp_path):
+    (path := tmp_path / "wide.csv").write_text(("1," * 100_001 + "1\n") * 3)
+    with pytest.raises((DataError, UsageError), match="the limit is 100,000"):
+        anabranch.load(str(path))
+    with pytest.raises(UsageError, match="takes one column"):
+        anabranch.fit("mlp", pd.DataFrame({"a": [1, 2], "b": [3, 4], "c": [5, 6]}), target=["a", "b"])
+
+
+def test_only_text_that_would_be_a_formula_is_escaped():
+    formulas, others = ["=1+1", "+a", "-2+3", "@x", " =1", "-"], ["-1.5", "+3", "-1e-5", "-5%", "a=b", "", None]
+    assert escape_formulas(formulas + others).tolist() == [f"'{text}" for text in formulas] + others
