@@ -89,12 +89,12 @@ def test_row_numbers_of_a_table_sorted_by_class_are_dropped(tmp_path):
 @pytest.mark.parametrize(("cell", "value"), [("(12.5)", -12.5), ("12.5-", -12.5), ("<0.32", 0.32)])
 @pytest.mark.parametrize("options", [{}, {"rules": CURRENT_RULES}])
 def test_spreadsheet_notation_is_read_as_numbers(cell, value, options, tmp_path):
-    cells = [cell if row % 3 == 0 else f"{row}.25" for row in range(60)]
-    pd.DataFrame({"a": cells, "y": [0, 1] * 30}).to_csv(path := tmp_path / "t.csv", index=False)
+    cells = [cell if row % 3 == 0 else f"{row}.25" for row in range(61)]
+    pd.DataFrame({"a": cells, "y": np.arange(61) % 2}).to_csv(path := tmp_path / "t.csv", index=False)
     with pytest.warns(Notice, match="Reading cells such as"):
         data = anabranch.load(str(path), labels="y", scale="none", **options)
     values = torch.cat([data.train.features, data.test.features])[:, 0]
-    assert sorted(values.tolist()) == pytest.approx(sorted(row + 0.25 if row % 3 else value for row in range(60)))
+    assert sorted(values.tolist()) == pytest.approx(sorted(row + 0.25 if row % 3 else value for row in range(61)))
 
 
 def test_a_row_of_totals_is_skipped_but_a_large_last_row_is_not(tmp_path):
@@ -161,3 +161,16 @@ def test_too_many_columns_and_several_targets_are_refused(tmp_path):
 def test_only_text_that_would_be_a_formula_is_escaped():
     formulas, others = ["=1+1", "+a", "-2+3", "@x", " =1", "-"], ["-1.5", "+3", "-1e-5", "-5%", "a=b", "", None]
     assert escape_formulas(formulas + others).tolist() == [f"'{text}" for text in formulas] + others
+
+
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
+@pytest.mark.parametrize("options", [{}, {"header": "yes"}])
+def test_new_rows_may_begin_and_end_with_a_marked_amount(options, tmp_path):
+    cells = [f"({row}.5)" if row % 3 == 0 else f"{row}.25" for row in range(61)]
+    pd.DataFrame({"a": cells, "y": np.arange(61) % 2}).to_csv(tmp_path / "t.csv", index=False)
+    data = anabranch.load(str(tmp_path / "t.csv"), labels="y", **options)
+    assert len(data.train) + len(data.test) == 61
+    trained = anabranch.fit("mlp", str(tmp_path / "t.csv"), target="y", epochs=1, progress=False)
+    (tmp_path / "marked.csv").write_text("a,y\n(3.5),1\n2.5,1\n4.5,0\n6.5-,0\n")
+    (tmp_path / "plain.csv").write_text("a,y\n-3.5,1\n2.5,1\n4.5,0\n-6.5,0\n")
+    assert np.array_equal(*(trained.predict_proba(str(tmp_path / name)) for name in ("marked.csv", "plain.csv")))

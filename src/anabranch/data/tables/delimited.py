@@ -21,7 +21,7 @@ from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Header, Schema, TableReader, default_schema
 from anabranch.data.labels import find_name_indices
 from anabranch.data.tables.detection import detect as detect_layout
-from anabranch.data.tables.detection import detect_with_years
+from anabranch.data.tables.detection import detect_with_marks, detect_with_years
 from anabranch.data.tables.encoding import CategoryNames
 from anabranch.data.tables.extraction import extract_content, extract_with_sidecar
 from anabranch.data.tables.matching import find_text_columns
@@ -81,7 +81,7 @@ def read_table(
             declared = detect_encoding(file, path)
         for encoding in _candidate_encodings(declared):
             try:
-                parser = _TableParser(path, encoding, detect)
+                parser = _TableParser(path, encoding, _allow_marks(detect, schema))
                 table = parser.parse_table(schema)
                 rows = len(table)
                 content = extract_with_sidecar(table, labels, schema, _open_table, behavior)
@@ -105,12 +105,17 @@ def read_table_chunks(
     `schema` must fully determine the columns and their encoding, because no chunk sees all rows.
     """
     with translate_read_errors(path):
-        parser = _TableParser(path, _encoding(path), partial(_detect_with_schema, schema, header))
+        parser = _TableParser(path, _encoding(path), _allow_marks(partial(_detect_with_schema, schema, header), schema))
         for table, lines in parser.iter_chunks(schema):
             content = extract_content(table, labels, schema, CURRENT)
             schema = replace(schema, table=content.table)  # A decimal mark that one chunk proves holds for the rest.
             lines = lines if content.rows is None else lines[content.rows]
             yield replace(content, notes=(*parser.notes, *content.notes), origin=Origin("line", lines))
+
+
+def _allow_marks(detect: Callable[[str], TableLayout], schema: Schema) -> Callable[[str], TableLayout]:
+    has_marks = schema.table and any(column.notation for column in schema.table.features)
+    return partial(detect_with_marks, detect) if schema.spreadsheet_notation or has_marks else detect
 
 
 def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> TableLayout:

@@ -9,7 +9,7 @@ that never occurs again. If numbers could be names as well as values, a note men
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 
@@ -192,6 +192,7 @@ def parse_comment_header(above: list[str], width: int) -> tuple[str, ...] | None
 
 
 _YEAR = re.compile(r"(?:1[89]|20)\d\d")
+_MARKED_CELL = re.compile(r'(?<![^,;\t|"])(?:\(\d[\d.,]*\)|[<>≤≥]=? ?\d+)|\d-(?![^,;\t|"\r\n])')
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)
 _ARFF = re.compile(r"^@data\b", re.IGNORECASE | re.MULTILINE)
 _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re.IGNORECASE)
@@ -242,6 +243,16 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
     return replace(layout, decimal=decimal, names=names if len(names) == layout.width > 0 else layout.names)
 
 
+def detect_with_marks(detect: Callable[[str], TableLayout], text: str) -> TableLayout:
+    """Return the layout that `detect` finds, if rows with amounts such as (5) are not taken for titles."""
+    layout = detect(text)
+    if not (marked := {line for line in layout.titles if _MARKED_CELL.search(line)}):
+        return layout
+    return detect(
+        "".join(_MARKED_CELL.sub("1", line) if line.strip() in marked else line for line in split_lines(text))
+    )
+
+
 def detect_with_years(text: str) -> TableLayout:
     """Like `detect`, but take a first row of rising years for the header if other rows rarely have such numbers."""
     if (layout := detect(text)).names:
@@ -251,9 +262,8 @@ def detect_with_years(text: str) -> TableLayout:
     years = {index: cell for index, cell in enumerate(first) if is_number(cell)}
     below = [row[index] for row in rows for index in years if index < len(row)]
     is_rising = len(years) > 1 and all(before < after for before, after in pairwise(years.values()))
-    if not (is_rising and all(map(_YEAR.fullmatch, years.values()))) or 10 * sum(
-        map(bool, map(_YEAR.fullmatch, below))
-    ) >= len(below):
+    are_rare = 10 * sum(map(bool, map(_YEAR.fullmatch, below))) < len(below)
+    if not (is_rising and are_rare and all(map(_YEAR.fullmatch, years.values()))):
         return layout
     note = "the first row has years, and is treated as the header. If it is data, use --header no"
     return replace(layout := detect(text, "yes"), notes=(*layout.notes, note))
