@@ -352,6 +352,11 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
         linear = fit_with(replace(options, compress=False))
         if bool((estimate_errors(*linear[1:]) < _CLEAR_GAIN * estimate_errors(train, targets)).all()):
             encoding, _, targets = linear
+    if options.checked and isinstance(targets, LogScaling) and targets.correction is None:
+        notice(
+            "A few rows make up most of the target's total, so its mean cannot be estimated. Predictions are medians, "
+            f"and add up to less than the true total. To predict means all the same, use {flag('log_target', 'no')}."
+        )
     is_large = len(raw) * train.width > _MAX_DENSE_VALUES and train.width > 4 * len(encoding)
     keep_codes = options.checked and is_supervised and is_large and not config.binarise
     division = _apply_encoding(

@@ -18,6 +18,7 @@ _MIN_ROWS, _MAX_ROWS, _FOLDS = 50, 5000, 5
 # The logarithm must clearly lower the absolute error. The squared error depends on a few rows, so it is only a veto.
 # With its correction, it must only hurt neither.
 _MAX_ERROR_RATIOS, _CHECKED_ERROR_RATIOS = (0.9, 1.25), (1.0, 1.0)
+_MIN_EFFECTIVE_ROWS = 10
 _MAX_CODED_VALUES, _MAX_TREE_INPUTS, _MAX_CLASSES = 1 << 22, 100, 20
 
 
@@ -82,7 +83,7 @@ def fit_target_scaling(train: Examples, log_target: LogTarget, *, checked: bool 
     """Fit a standardization to the targets of `train`, or to their logarithms.
 
     For "auto", the features of `train` must be encoded, because they take part in the decision. With `checked`,
-    predictions are corrected for the logarithm.
+    predictions are corrected for the logarithm, unless a few extreme targets leave their mean unknown.
 
     Raises:
         DataError: `log_target` is "yes", and a target is negative.
@@ -90,6 +91,8 @@ def fit_target_scaling(train: Examples, log_target: LogTarget, *, checked: bool 
     targets = train.labels
     assert targets is not None
     plain, smallest = fit("standard", Examples(targets)), float(targets.min())
+    values = targets.double()
+    checked = checked and bool((values.sum(0) ** 2 >= _MIN_EFFECTIVE_ROWS * values.square().sum(0)).all())
     if log_target == "yes":
         if smallest < 0:
             raise DataError(
@@ -134,8 +137,6 @@ def _correct(scaling: LogScaling, train: Examples) -> LogScaling:
     from sklearn.linear_model import Ridge
 
     x, y = _take_sample(train)
-    if len(x) < 2 * _FOLDS:
-        return scaling
     corrections = []
     for scaled, scale in zip(scaling.transform(y).T, scaling.scale.expand(y.shape[1]), strict=True):
         linear = _predict_held_out(Ridge(), x, scaled)

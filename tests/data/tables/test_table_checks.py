@@ -174,3 +174,12 @@ def test_new_rows_may_begin_and_end_with_a_marked_amount(options, tmp_path):
     (tmp_path / "marked.csv").write_text("a,y\n(3.5),1\n2.5,1\n4.5,0\n6.5-,0\n")
     (tmp_path / "plain.csv").write_text("a,y\n-3.5,1\n2.5,1\n4.5,0\n-6.5,0\n")
     assert np.array_equal(*(trained.predict_proba(str(tmp_path / name)) for name in ("marked.csv", "plain.csv")))
+
+
+def test_predictions_stay_medians_if_a_few_rows_dominate_the_total(tmp_path):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"a": rng.normal(size=500)})
+    frame["y"] = np.exp(3 * frame["a"] + 3 * rng.normal(size=500))
+    data, notices = load(frame, tmp_path / "t.csv", log_target="yes")
+    assert data.preparation.targets.correction is None
+    assert "Predictions are medians" in notices
