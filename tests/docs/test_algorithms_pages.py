@@ -17,7 +17,8 @@ from anabranch.utils.option_names import STANDARD_NAMES
 
 FOLDER = "docs/algorithms"
 INDEX = read_page(f"{FOLDER}/index.md")
-PAGES = sorted(Path(page).stem for page in pages() if page.startswith(FOLDER) and not page.endswith("index.md"))
+OVERVIEWS = "index", "families"
+PAGES = sorted(Path(page).stem for page in pages() if page.startswith(FOLDER) and Path(page).stem not in OVERVIEWS)
 
 
 def read(page: str) -> str:
@@ -67,7 +68,7 @@ def test_every_strategy_has_an_index_row_and_a_page() -> None:
 
 def test_all_pages_are_in_the_table_of_contents() -> None:
     (listed,) = re.findall(r"\{toctree\}([^`]*)", expanded("index"))
-    assert sorted(line for line in listed.split() if line != ":hidden:") == PAGES
+    assert sorted(line for line in listed.split() if line != ":hidden:") == sorted([*PAGES, "families"])
     assert all(f"]({page}.md)" in INDEX for page in PAGES)
 
 

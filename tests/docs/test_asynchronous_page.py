@@ -1,10 +1,9 @@
 """docs/asynchronous.md: strategy names and example output match the code."""
 
 import json
-import re
 
 import pytest
-from markdown_pages import read, texts
+from markdown_pages import read
 from programs import has_no_mpi
 from running import Ran
 
@@ -12,7 +11,6 @@ from anabranch.strategies import CATALOGUE
 from anabranch.strategies.catalogue import SELF_CONTAINED
 
 PAGE = "docs/asynchronous.md"
-(PROGRAM,) = texts(PAGE, "python")
 
 
 def test_documented_commands_write_run_summaries(ran: Ran) -> None:
@@ -33,14 +31,3 @@ def test_commands_under_mpirun_use_the_mpi_backend(ran: Ran) -> None:
 def test_page_mentions_every_asynchronous_strategy() -> None:
     for name in set(CATALOGUE) - {*SELF_CONTAINED, "sampled-averaging", "admm"}:
         assert f"`{name}`" in read(PAGE)
-
-
-def test_python_example_prints_the_documented_output(ran: Ran) -> None:
-    """The tolerance allows for rounding differences between CPUs."""
-    (program,) = [result for result in ran.python_results() if result.block.text == PROGRAM]
-    (printed,) = [text for text in texts(PAGE, "text") if text.startswith("FetchPut")]
-    number = re.compile(r"\d+\.\d+")
-    output = program.output
-    assert number.sub("", output) == number.sub("", printed)
-    actual, expected = ([float(item) for item in number.findall(text)] for text in (output, printed))
-    assert actual == pytest.approx(expected, abs=0.3)

@@ -11,6 +11,7 @@ from anabranch import BernoulliRBM
 from anabranch.strategies import CATALOGUE
 
 PAGE = "docs/estimators.md"
+DIFFERENCES = "docs/reference/models.md"
 
 
 def test_python_examples_score_at_least_90_percent(ran: Ran) -> None:
@@ -23,14 +24,14 @@ def test_python_examples_score_at_least_90_percent(ran: Ran) -> None:
 
 
 def test_documented_parameters_of_the_rbm_estimator_exist() -> None:
-    section = read(PAGE).partition("Anabranch adds")[2].partition("\n\n")[0]
+    section = read(DIFFERENCES).partition("Anabranch adds")[2].partition("\n\n")[0]
     named = set(re.findall(r"`([a-z_]+)`", section)) - {"free_energy"}
     assert named <= set(BernoulliRBM().get_params())
     assert {"gibbs_steps", "momentum", "weight_cost", "dtype"} <= named
 
 
 def test_table_lists_every_sklearn_mlp_parameter() -> None:
-    table = read(PAGE).partition("| scikit-learn's name |")[2].partition("\n\n")[0]
+    table = read(DIFFERENCES).partition("| scikit-learn's name |")[2].partition("\n\n")[0]
     rows = " ".join(line.split("|")[1] for line in table.splitlines()[2:])
     assert set(re.findall(r"`([a-z_0-9]+)`", rows)) == set(inspect.signature(SklearnMLPClassifier).parameters)
 

@@ -1,5 +1,8 @@
 """README.md: the install commands are on the first screen, and the examples print what the page shows."""
 
+import json
+import math
+
 from markdown_pages import read
 from running import Ran
 from shown_output import assert_shown, pair_outputs
@@ -27,7 +30,7 @@ def test_readme_shows_the_real_output(ran: Ran) -> None:
         assert_shown(shown, output, exact="Budget:" in output)  # a plan trains nothing
 
 
-def test_winner_is_distributed_and_reaches_a_low_test_error(ran: Ran) -> None:
-    names = ran.steps[-1].names
-    assert len(names["trained"].workers) == 4
-    assert names["trained"].test_error < 0.05
+def test_commands_of_the_plan_train_one_model_on_two_sites(ran: Ran) -> None:
+    first, second = (ran.folder / f"runs/diloco-every-10-site-{site}" for site in range(2))
+    assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
+    assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)

@@ -142,7 +142,7 @@ def test_compatibility_page_lists_every_stored_format(file: str, newest: str) ->
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_defaults_page_gives_the_rate_and_momentum_of_every_strategy(name: str) -> None:
     ((_, rate, momentum, _),) = [
-        row for row in parse_rows("docs/defaults.md") if len(row) == 4 and f"`{name}`" in row[0]
+        row for row in parse_rows("docs/reference/defaults.md") if len(row) == 4 and f"`{name}`" in row[0]
     ]
     if not CATALOGUE[name].ruled:
         assert rate.startswith("none")

@@ -21,7 +21,7 @@ def test_documented_commands_write_html_reports_unless_disabled(ran: Ran) -> Non
 
 
 def test_documented_report_limits_match_the_constants_in_the_code() -> None:
-    page = read(PAGE)
+    page = read(PAGE) + read("docs/reference/run-directory.md")
     assert f"up to {MAX_CLASSES} classes" in page
     assert f"the {MAX_MISTAKES} misclassified test examples" in page
     assert f"the first {SHOWN_EXAMPLES} test examples" in page

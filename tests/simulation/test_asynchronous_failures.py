@@ -39,7 +39,7 @@ STRATEGIES: tuple[Callable[[Hosting], Strategy], ...] = (
     lambda hosting: FetchAdd(RULE, hosting=hosting),
 )
 ALL_FAILED = "All workers have failed during training"
-START = 2e-3  # end of start-up, during which a failure may end the run (docs/decisions.md)
+START = 2e-3  # end of start-up, during which a failure may end the run (docs/reference/decisions.md)
 
 
 class TrafficJournal(NullJournal):

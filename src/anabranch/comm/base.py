@@ -2,7 +2,7 @@
 
 Every operation works on a contiguous CPU tensor, without a copy where the transport allows. All ranks must call
 collective operations in the same order. Every backend reduces in rank order, `((x0 + x1) + x2) + …`, so a synchronous
-strategy gives bitwise identical results in simulation and on MPI (docs/decisions.md).
+strategy gives bitwise identical results in simulation and on MPI (docs/reference/decisions.md).
 
 A communicator may also have the optional members below. If a member is missing or None, the default applies.
 

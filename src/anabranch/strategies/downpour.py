@@ -17,8 +17,8 @@ parameters may mix several versions. With `warm_start`, one replica trains alone
 
 With `overlap`, fetches and pushes run during computation, as in the paper. Fetched parameters are applied after the
 gradient and before the replica's local step, which they do not yet include. A push is awaited only when the next one
-is due. By default (see docs/decisions.md) every fetch and push blocks, so a single replica with n_fetch = n_push = 1
-matches serial training with the same optimizer.
+is due. By default (see docs/reference/decisions.md) every fetch and push blocks, so a single replica with
+n_fetch = n_push = 1 matches serial training with the same optimizer.
 
 With `workers_per_replica` above 1, workers on a node share a replica's parameters and update them without locks: see
 parameter_server/replica.py.

@@ -13,7 +13,7 @@ accuracy which is expected as the random sampling is fixed across experiments". 
 minibatches, all models were equal; this is `draws="same"`. With "own", each worker samples independently from all the
 data, and with "shard" from its own shard.
 
-Deviations: `directions` may be conjugate, which the paper does not specify; see docs/alowaisheq2015.md. The paper
+Deviations: `directions` may be conjugate, which the paper does not specify (docs/papers/alowaisheq2015.md). The paper
 samples "with replacement". Here this means that minibatches may overlap, not that a minibatch repeats examples.
 """
 

@@ -1,8 +1,8 @@
 """Conversion of a `ChartSpec` to a plotly figure and a table of the same data.
 
-Figures are plain dictionaries, which is fast and deterministic (docs/decisions.md). The tests validate them with
-plotly. Colors are assigned once per report (`page.py`). Each series also has a distinct dash, marker or pattern, so
-that color is never the only cue.
+Figures are plain dictionaries, which is fast and deterministic (docs/reference/decisions.md). The tests validate
+them with plotly. Colors are assigned once per report (`page.py`). Each series also has a distinct dash, marker or
+pattern, so that color is never the only cue.
 """
 
 import copy

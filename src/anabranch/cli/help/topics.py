@@ -61,7 +61,7 @@ MODELS = {
     ),
     "cnn": (
         "cnn:28x28-conv32@5-max2-512-10",
-        "A convolutional network with these layers (see docs/convolutional.md). Plain cnn is sized to fit the data. "
+        "A convolutional network with these layers (see docs/reference/models.md). Plain cnn is sized to fit the data. "
         f"Fixed architectures: {', '.join(name for name in ARCHITECTURES if name != 'cnn')}.",
         "activation outputs augment data-servers",
     ),

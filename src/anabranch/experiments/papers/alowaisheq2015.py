@@ -2,7 +2,7 @@
 
 The experiment uses ten random splits of 5,000 digits, with 70% for training and minibatches of 90% of the training set.
 Workers average their models after every five line-search iterations (`strategies/sampled_averaging.py`). Settings that
-the paper omits are chosen here, and alternative interpretations are run as variants. See docs/alowaisheq2015.md.
+the paper omits are chosen here, and alternative interpretations are run as variants. See docs/papers/alowaisheq2015.md.
 """
 
 from collections.abc import Mapping, Sequence

@@ -19,7 +19,7 @@ from anabranch.utils.charts import Axis, ChartSpec
 
 CLUSTER_ARGUMENTS = ("--cluster", "cots-2013", "--tasks-per-node", "4")
 MACHINES, GPUS = 1000, 12
-"""Number of CPU machines, and of GPUs (in three servers) that matched them. docs/coates2013.md gives the sources."""
+"""Number of CPU machines, and of GPUs (in three servers) that matched them. Sources: docs/papers/coates2013.md."""
 
 
 def _make_benchmark(name: str, folder: str, filters: int) -> ScalingBenchmark:

@@ -121,7 +121,7 @@ class DataOptions:
     """Randomly augment the training images in every epoch.
     Pass a preset (digits, photos) or comma-separated transforms.
     Maximum change in either direction: rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels).
-    Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/data.md."""
+    Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/reference/data.md."""
 
     @cached_property
     def augmentation(self) -> Augmentation | None:
@@ -142,7 +142,7 @@ class ModelOptions:
     Your own: module:function, where the function returns a torch.nn.Module.
     Without sizes, dbn, mlp and cnn are sized to fit the data.
     A DBN then gets three layers for images and one layer of 100 units for tables.
-    See docs/convolutional.md for the layers of a CNN."""
+    See docs/reference/models.md for the layers of a CNN."""
     units: Annotated[VisibleUnits, tyro.conf.arg(help_behavior_hint="(default: mixed for a table, else bernoulli)")] = (
         option(DefaultStr("bernoulli"), needs=["dbn"])
     )
@@ -281,7 +281,7 @@ class TrainingOptions:
     products: Annotated[str, tyro.conf.arg(name="matmul", metavar="NAME")] = "auto"
     """Matmul implementation on the CPU: tiled (built in, skips zeros), torch, onednn or openblas.
     plain: torch, bitwise identical to a plain PyTorch training loop.
-    auto: plain for small runs, otherwise the fastest on this machine (see docs/speed.md). Alias: --products."""
+    auto: plain for small runs, otherwise the fastest on this machine (docs/reference/speed.md). Alias: --products."""
     device: Device = option("cpu", resumable=True, local=True)
     """Device to train on.
     cuda: one GPU per process; simulated workers share one GPU.

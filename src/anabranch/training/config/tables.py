@@ -36,7 +36,7 @@ PRESETS: dict[str, dict[str, Any]] = {
     },
     # De Filippo De Grazia, Stoianov & Zorzi 2012: 784-500-500-2000, minibatches of 125, 50 epochs a layer as in Hinton
     # & Salakhutdinov 2006, fine-tuning on one processor. The paper does not specify the fine-tuning method. It stops on
-    # convergence, whereas this preset uses a fixed number of epochs. See docs/degrazia2012.md.
+    # convergence, whereas this preset uses a fixed number of epochs. See docs/papers/degrazia2012.md.
     "degrazia": {
         "model": {"model": "dbn:784-500-500-2000"},
         "training": {"epochs": 50, "batch_size": 125, "tolerance": 0.003},

@@ -2,7 +2,7 @@
 
 The layers of a deep belief network are trained on MNIST on 1 to 40 cores, either for 50 epochs each or until
 convergence. The experiment also covers a follow-up study that the paper describes without numbers, and settings with
-which 40 workers match the test error of one. docs/degrazia2012.md lists the differences from the paper.
+which 40 workers match the test error of one. docs/papers/degrazia2012.md lists the differences from the paper.
 """
 
 from collections import Counter
@@ -27,8 +27,8 @@ RECIPES = (
 )
 """Settings that aim to match one worker's test error on 40 workers: each change separately, and both together.
 
-The last recipe is a control that applies the learning rate decay to one worker. docs/degrazia2012.md lists the other
-settings that were tried."""
+The last recipe is a control that applies the learning rate decay to one worker. docs/papers/degrazia2012.md lists the
+other settings that were tried."""
 
 NETWORKS = Repeats(5, "networks")
 

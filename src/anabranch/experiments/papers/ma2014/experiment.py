@@ -4,8 +4,8 @@ It covers the timing of a hundred iterations, and Tables 1 and 2.
 
 The slides' Algorithm 4 (get, compute, update, put) is the strategy `fetch-put`. Table 1 uses two nodes and varies the
 tasks per node. Table 2 uses two tasks per node and varies the nodes. Both report the time to 90% accuracy on MNIST. The
-slides specify no network, batch size or learning rate, so we chose them in preliminary runs. docs/ma2014.md describes
-those runs and the strategies that keep scaling beyond 20 cores.
+slides specify no network, batch size or learning rate, so we chose them in preliminary runs. docs/papers/ma2014.md
+describes those runs and the strategies that keep scaling beyond 20 cores.
 """
 
 from collections.abc import Mapping, Sequence
