@@ -35,7 +35,12 @@ SMALL_DBN = (("--model", "dbn:784-50-50-100"),)
 SMALL_CNN = (("--model", "cnn:28x28-conv4@5-max4-10"),)
 
 RULES = (
-    Rule("train", ONE_EPOCH, "one epoch covers every step from loading to the summary", unless=("--resume",)),
+    Rule(
+        "train",
+        ONE_EPOCH,
+        "one epoch covers every step from loading to the summary",
+        unless=("--resume", "--warm-up-steps"),
+    ),
     Rule("train", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),
     Rule("train", SMALL_DBN, "full-width layers take seconds per epoch", only="dbn:784-500-500"),
     Rule("train", SMALL_CNN, "the full MNIST network takes half a minute per epoch", only="cnn"),

@@ -201,8 +201,8 @@ def test_every_documented_option_is_accepted_by_its_command(
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     mentions = list({(each.program, each.arguments): each for each in find_mentions(page)}.values())
-    if page == "docs/extending.md":
-        for block in blocks(page, "python"):
+    if page in ("docs/extending.md", "docs/reference/custom-strategies.md"):
+        for block in blocks("docs/extending.md", "python"):
             if block.file:
                 Path(block.file).write_text(block.text, encoding="utf-8")
         mentions = [

@@ -205,7 +205,7 @@ class Predictor:
         Example:
             >>> import anabranch
             >>> import pandas as pd
-            >>> table = pd.DataFrame({"size": [1.5, 4.0, 2.5] * 20, "is_red": [True, False] * 30})
+            >>> table = pd.DataFrame({"size": [n / 10 for n in range(60)], "is_red": [True, False] * 30})
             >>> trained = anabranch.fit("mlp", (table, table["size"] > 2), epochs=1, progress=False)
             >>> trained.predictor.export_inputs({"is_red": True, "size": 2.0}).tolist()
             [[2.0, 1.0]]

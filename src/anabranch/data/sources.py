@@ -94,7 +94,7 @@ def load(
             non-negative integer per example is still treated as a class index.
         labels: Name of the column or array that holds the labels. Default: detected.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 5,
+        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 6,
             it is read as `train` and `fit` read it.
         dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
         narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.

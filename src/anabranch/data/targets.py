@@ -117,7 +117,7 @@ def estimate_errors(train: Examples, scaling: Scaling | None) -> Tensor:
     """Return the errors of a linear model on held-out rows of `train`, [2]. `scaling` is None for classes."""
     x, y = _take_sample(train)
     if scaling is None:
-        y, scaling = (y[:, None] == y.unique()[:_MAX_CLASSES]).double(), affine(1.0)
+        y, scaling = (y[:, None] == torch.unique(y)[:_MAX_CLASSES]).double(), affine(1.0)
     return _cross_validate(x, y, scaling, checked=True).mean(1)
 
 

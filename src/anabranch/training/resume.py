@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch.data import SOURCES, Rules
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
+from anabranch.data.legacy.rules import CURRENT_RULES
 from anabranch.errors import UsageError, flag
 from anabranch.training.checkpoint_format import (
     TIME_LIMIT,
@@ -148,7 +148,7 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
         "model": _is_same_model,
         "optimizer": lambda old, new: old == new or all(isinstance(each, ReplacedOptimizer) for each in (old, new)),
         # The run was started with the default of its release, which called it 2.
-        "rules": lambda old, new: old == new or (old in (2, 3, 4) and new in (2, UNTYPED_RULES, CURRENT_RULES)),
+        "rules": lambda old, new: old == new or (old in (3, 4, 5) and new == CURRENT_RULES) or (old, new) == (3, 4),
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (

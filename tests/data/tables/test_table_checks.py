@@ -116,13 +116,13 @@ def test_load_keeps_the_inputs_of_release_0_2_and_a_model_of_that_width_trains(t
     pd.DataFrame({"day": dates, "y": dates.day / 3}).to_csv(path := str(tmp_path / "t.csv"), index=False)
     with warnings.catch_warnings(action="ignore", category=Notice):
         default, old, new = (
-            anabranch.load(path, labels="y", problem="auto", **rules) for rules in ({}, {"rules": 2}, {"rules": 5})
+            anabranch.load(path, labels="y", problem="auto", **rules) for rules in ({}, {"rules": 2}, {"rules": 6})
         )
     assert torch.equal(default.train.features, old.train.features)
     assert default.train.width != new.train.width
     with pytest.warns(Notice) as caught:
         anabranch.fit(torch.nn.Linear(old.train.width, 1), path, target="y", epochs=1, progress=False)
-    assert any("rules=2" in str(each.message) for each in caught)
+    assert any("rules=5" in str(each.message) for each in caught)
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")

@@ -217,7 +217,13 @@ def test_a_sweep_stored_before_column_types_continues_without_them(files):
 
 @pytest.mark.parametrize(
     ("stored", "rules"),
-    [({}, 1), ({"rules": 2}, 4), ({"rules": 2, "format": 2}, 4), ({"rules": 2, "format": FORMAT}, 2)],
+    [
+        ({}, 1),
+        ({"rules": 2}, 4),
+        ({"rules": 2, "format": 2}, 4),
+        ({"rules": 2, "format": 3}, 5),
+        ({"rules": 6, "format": FORMAT}, 6),
+    ],
 )
 def test_a_stored_comparison_keeps_the_rules_of_its_release(files, stored, rules):
     (files / TERMS).write_text(json.dumps({"options": [], **stored}))

@@ -6,20 +6,20 @@ from typing import Literal, cast
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.utils.fields import DefaultInt
 
-Rules = Literal[1, 2, 3, 4, 5]
+Rules = Literal[1, 2, 3, 4, 5, 6]
 """Version of the rules that read files, number classes, scale features and choose defaults.
 
-In chronological order, the versions are 1 (release 0.1.0), 3, 4, 2 (release 0.2) and 5. Up to release 0.2, each stored
-its own as 2, so an older 2 is translated when it is read.
+The versions are 1 (release 0.1.0), 3, 4, 5 (release 0.2) and 6. Up to release 0.2, 2 meant the current one. It still
+does as the option of a new run. A stored 2 is translated when it is read, and `load` takes it as 5.
 """
-CURRENT_RULES: Rules = 5
+CURRENT_RULES: Rules = 6
 TODAY = CURRENT_RULES  # deprecated
 
-TYPED_RULES: Rules = 2
+TYPED_RULES: Rules = 5
 """The first version in which table columns had types."""
 
-STABLE_RULES = cast(Rules, DefaultInt(TYPED_RULES))
-"""The default of `load`, on whose inputs users' own loops rely: version 2, without its misreading of rows and cells."""
+STABLE_RULES = cast(Rules, DefaultInt(2))
+"""The default of `load`, on whose inputs users' own loops rely: version 5, without its misreading of rows and cells."""
 
 UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
@@ -56,4 +56,4 @@ def translate_rules(rules: Rules) -> Behavior:
     """
     if rules is STABLE_RULES:
         return replace(_TYPED, spreadsheet_notation=True)
-    return {1: _FIRST_RELEASE, 2: _TYPED, 3: _INTERMEDIATE, 4: _UNTYPED, 5: CURRENT}[rules]
+    return {1: _FIRST_RELEASE, 2: _TYPED, 3: _INTERMEDIATE, 4: _UNTYPED, 5: _TYPED, 6: CURRENT}[rules]

@@ -89,7 +89,7 @@ def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[
 def _with_declared_categories(settings: dict[str, Any], data: Any, folder: Path) -> dict[str, Any]:
     """Add a DataFrame's `category` columns of numbers to the option `categorical`, because a CSV file has no dtypes."""
     frame, stored = features_of(data), read_terms(folder)
-    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) not in (TYPED_RULES, CURRENT_RULES):
+    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) not in (2, TYPED_RULES, CURRENT_RULES):
         return settings
     assigned = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
     names = [

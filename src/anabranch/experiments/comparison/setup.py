@@ -323,8 +323,8 @@ def read_terms(folder: Path) -> dict[str, Any] | None:
         raise unreadable_error(path, remedy)
     if stored.get("format", 1) not in range(1, FORMAT + 1):
         raise UsageError(f"{path} was written by a newer release of Anabranch. Upgrade, or choose another --out.")
-    if stored.get("format", 1) < 3 and stored.get("rules") == TYPED_RULES:
-        stored["rules"] = UNTYPED_RULES
+    if stored.get("rules") == 2:
+        stored["rules"] = UNTYPED_RULES if stored.get("format", 1) < 3 else TYPED_RULES
     return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
 
 

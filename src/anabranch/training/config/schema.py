@@ -386,7 +386,11 @@ class RunOptions:
     At the end, compare the speed with the processor's peak, even for a single worker."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    5 is current. Older runs use 1 to 4, and keep that version when resumed (see docs/reference/compatibility.md)."""
+    6 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
+
+    def __post_init__(self) -> None:
+        if self.rules == 2:  # A run stores the version itself, which later releases need not guess.
+            object.__setattr__(self, "rules", CURRENT_RULES)
 
     @property
     def behavior(self) -> Behavior:

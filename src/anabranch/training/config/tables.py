@@ -81,12 +81,14 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     is_stored_run = tables.keys() >= set(GROUPS)
     if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
         base = apply_tables(base, {"run": {"rules": RELEASE_0_1_DEFAULTS.run.rules}}, str(path))
-    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == TYPED_RULES:
+    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == 2:
         # Up to 0.2, each release stored its own rules as version 2. The options that it lacks show which it was.
         if "steps" not in tables["training"]:
             run_table["rules"] = 3
         elif isinstance(tables["data"], dict) and "log_target" not in tables["data"]:
             run_table["rules"] = UNTYPED_RULES
+        else:
+            run_table["rules"] = TYPED_RULES
     if is_stored_run:  # Runs that do not store `products` predate that option.
         base = base.with_options(products=RELEASE_0_1_DEFAULTS.training.products)
     if is_stored_run and _used_gpu_processes(tables):  # Runs that do not store this option added in rank order.
