@@ -270,7 +270,7 @@ def test_reproduce_help_shows_valid_examples_and_defaults(capsys: Captured) -> N
     assert "more workers than cores are always simulated" in help_text
 
 
-PAGES = [f"docs/{name}.md" for name in PAPERS if name != "tiny"]
+PAGES = [f"docs/papers/{name}.md" for name in PAPERS if name != "tiny"]
 
 
 @pytest.mark.parametrize("page", PAGES)
