@@ -29,7 +29,7 @@ PUBLISHED = sorted(path.name for path in RESULTS.iterdir() if path.is_dir())
 
 def read_docs(paper: str) -> str:
     """Return the documentation page of `paper`, without spaces before percent signs."""
-    return (ROOT / f"docs/{paper}.md").read_text(encoding="utf-8").replace(" %", "%")
+    return (ROOT / f"docs/papers/{paper}.md").read_text(encoding="utf-8").replace(" %", "%")
 
 
 def outcomes(paper: str) -> dict[str, Outcome]:
