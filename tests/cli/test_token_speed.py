@@ -63,7 +63,8 @@ def test_gpu_peak_is_the_data_sheets_for_each_distinct_device():
     assert peak.flop_per_second == 3 * 989e12 + 121e12
     assert peak.source == "data sheet of 3 x H100 SXM 80 GB and 1 x L4 24 GB"
     assert find_peak([h100()], "float32").flop_per_second == 67e12
-    for name in ("NVIDIA H100 NVL", "NVIDIA A100-SXM4-40GB MIG 1g.5gb", "AMD Instinct MI300X", ""):
+    assert find_peak([on_gpu("AMD Instinct MI300X")], "bf16-mixed").flop_per_second == 1307e12
+    for name in ("NVIDIA H100 NVL", "NVIDIA A100-SXM4-40GB MIG 1g.5gb", "AMD Instinct MI250X", ""):
         assert find_peak([h100(), on_gpu(name, index=1)], "bf16-mixed") is None
 
 

@@ -14,7 +14,7 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.planning.commands import wrap_command
+from anabranch.planning.scripts import wrap_command
 
 pytestmark = pytest.mark.slow
 

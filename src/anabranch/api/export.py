@@ -72,7 +72,7 @@ class WithPreprocessing(nn.Module):
         elif self._preparation.encoding:
             x = x.to(self._dtype if scaling.ids == "float" else getattr(torch, scaling.ids))
         outputs: Tensor = self.network(x)
-        return targets.to_predictions(outputs).to(output_dtype) if targets else outputs
+        return targets.inverse_transform(outputs).to(output_dtype) if targets else outputs
 
 
 def _warn_if_rounded(preparation: Preparation, dtype: torch.dtype) -> None:

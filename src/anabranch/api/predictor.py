@@ -329,7 +329,7 @@ class Predictor:
         if self.classifies:
             return compute_probabilities(outputs, self.config.model.outputs)
         return (
-            self.preparation.targets.to_predictions(outputs)
+            self.preparation.targets.inverse_transform(outputs)
             if self.preparation.targets and not isinstance(self.model, DBN)
             else outputs
         )

@@ -166,6 +166,6 @@ def _describe_scaled_inputs(trained: TrainedRun, file_format: Format) -> list[st
     if preparation and preparation.targets and trained.output_name == "predictions":
         lines.append(
             "predictions: scaled like the targets in data.json; "
-            "anabranch.Predictor.load(RUN).preparation.targets.to_predictions restores their units"
+            "anabranch.Predictor.load(RUN).preparation.targets.inverse_transform restores their units"
         )
     return lines

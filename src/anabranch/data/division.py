@@ -94,7 +94,7 @@ class DataSplits:
 
         def scaled(part: Examples) -> Examples:
             assert part.labels is not None
-            original = self.targets.inverse_transform(part.labels) if self.targets else part.labels
+            original = self.targets.restore_targets(part.labels) if self.targets else part.labels
             return replace(part, labels=scaling.transform(original))
 
         return replace(self.map_splits(scaled), targets=scaling)

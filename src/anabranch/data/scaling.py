@@ -96,9 +96,9 @@ class Scaling:
         """Convert scaled `values` back to their original units, as float64."""
         return (values.double() - self.shift) / self.scale
 
-    def to_predictions(self, outputs: Tensor) -> Tensor:
-        """Convert the `outputs` of a model of scaled targets to predictions in the original units, as float64."""
-        return self.inverse_transform(outputs)
+    def restore_targets(self, values: Tensor) -> Tensor:
+        """Return the targets that `transform` has turned into `values`, without any correction of predictions."""
+        return self.inverse_transform(values)
 
     done = transform  # deprecated
     undone = inverse_transform  # deprecated

@@ -41,11 +41,6 @@ class LogScaling(Scaling):
     high: Tensor
     correction: Tensor | None = None
 
-    def to_predictions(self, outputs: Tensor) -> Tensor:
-        if self.correction is None:
-            return self.inverse_transform(outputs)
-        return (self.inverse_transform(outputs) + self.offset) * self.correction.exp() - self.offset
-
     def transform(self, stored: Tensor) -> Tensor:
         """Scale the targets `stored`, of shape [n, outputs], and return them as float64."""
         values = stored.double() + self.offset
@@ -53,7 +48,13 @@ class LogScaling(Scaling):
         return super().transform(inner.log() + (values - inner) / inner)
 
     def inverse_transform(self, values: Tensor) -> Tensor:
-        """Convert scaled `values` back to their original units, as float64."""
+        """Convert a model's scaled outputs `values` to predictions in the original units, as float64."""
+        if self.correction is None:
+            return self.restore_targets(values)
+        return (self.restore_targets(values) + self.offset) * self.correction.exp() - self.offset
+
+    def restore_targets(self, values: Tensor) -> Tensor:
+        """Return the targets that `transform` has turned into `values`, as float64."""
         logs = super().inverse_transform(values)
         inner = logs.maximum(self.low.log()).minimum(self.high.log())
         return inner.exp() * (1 + logs - inner) - self.offset
@@ -182,5 +183,5 @@ def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling, *, checked: bo
     if isinstance(scaling, LogScaling):
         scaling = replace(scaling, correction=_smear((scaled - predicted) / scaling.scale) if checked else None)
     # Otherwise one row with extreme features would decide against the logarithm.
-    bounded = scaling.to_predictions(predicted).clamp(*targets.aminmax(dim=0))
+    bounded = scaling.inverse_transform(predicted).clamp(*targets.aminmax(dim=0))
     return torch.stack([(bounded - targets).abs().mean(0), (bounded - targets).square().mean(0)])

@@ -1,4 +1,4 @@
-"""The commands that run a planned job, and the shell and Slurm scripts that hold them."""
+"""The commands that run a planned job."""
 
 import math
 import re
@@ -12,7 +12,7 @@ from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS, choose_connections
 from anabranch.errors import UsageError
 from anabranch.models.transformer_shape import TransformerShape, lists_sizes, parse_parameter_count
-from anabranch.planning.figures import PlanFigures
+from anabranch.planning.scripts import FIRST_NODE, to_file_name
 from anabranch.planning.topology import Topology
 from anabranch.simulation.parallelism import WorkerLayout
 from anabranch.simulation.profiles import ModelProfile
@@ -28,8 +28,7 @@ DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
 TCP_WINDOW = 4 << 20
 """The bytes that one connection carries per round trip, with Linux's default buffers."""
 
-_FIRST_NODE = "FIRST_NODE"
-_RENDEZVOUS = f'"${{{_FIRST_NODE}}}:29500"'
+_RENDEZVOUS = f'"${{{FIRST_NODE}}}:29500"'
 _STANDALONE = "--standalone --local-addr 127.0.0.1"
 _DTYPES = {"bf16": "bf16-mixed", "fp32": "float32", "tf32": "tf32", "fp64": "float64"}
 _MAX_WARM_UP = 2000
@@ -162,50 +161,3 @@ def _launch(nodes: int, per_node: int, options: Sequence[object]) -> str:
         return train
     meeting = f"--nnodes {nodes} --rdzv-backend c10d --rdzv-endpoint {_RENDEZVOUS}" if nodes > 1 else _STANDALONE
     return f"torchrun {meeting} --nproc-per-node {per_node} -m {train}"
-
-
-def to_file_name(label: str) -> str:
-    """Return a strategy's label as a part of a path."""
-    return re.sub(r"[^A-Za-z0-9]+", "-", label).strip("-")[:100] or "strategy"
-
-
-def name_commands(commands: Sequence[str]) -> dict[str, str]:
-    """Return `commands` by the machines that run them: "coordinator" and "site-0" and so on, or "train"."""
-    names = ["coordinator", *(f"site-{site}" for site in range(len(commands) - 1))] if commands[1:] else ["train"]
-    return dict(zip(names, commands, strict=False))
-
-
-def wrap_command(command: str, width: int) -> list[str]:
-    """Break `command` before its options, into lines that a shell joins again."""
-    lines: list[str] = []
-    for part in re.findall(r"""(?:'[^']*'|"[^"]*"|[^'" ]| (?!--))+""", command):
-        if lines and len(lines[-1]) + len(part) + 2 <= width:
-            lines[-1] += part
-        else:
-            lines.append(part)
-        lines[-1] += " "
-    return [
-        f"{'  ' * bool(n)}{line}\\" if n + 1 < len(lines) else f"{'  ' * bool(n)}{line[:-1]}"
-        for n, line in enumerate(lines)
-    ]
-
-
-def make_scripts(plan: PlanFigures) -> dict[str, str]:
-    """Return the text of each script of `plan`, by its path below the plan's directory."""
-    scripts, folders = {}, set[str]()
-    for number, row in enumerate(plan.rows):
-        folder = f"scripts/{to_file_name(row.strategy)}"
-        folders.add(folder := f"{folder}-{number}" if folder in folders else folder)
-        for name, command in name_commands(row.commands).items():
-            text = "\n".join(wrap_command(command, 100))
-            match = re.match(r"(?:env \S+ )?torchrun (?:--nnodes (\d+))?.*? --nproc-per-node (\d+)", command)
-            nodes, per_node = (int(match[1] or 1), int(match[2])) if match else (1, 1)
-            check = f': "${{{_FIRST_NODE}:?Set it to the first node, and run this on all {nodes} nodes}}"\n'
-            scripts[f"{folder}/{name}.sh"] = f"#!/bin/sh\n{check * (nodes > 1)}exec {text}\n"
-            if name == "coordinator":  # It must stay at a known address.
-                continue
-            resources = "--exclusive" if plan.device == "CPU" else f"--exclusive --gpus-per-node={per_node}"
-            first = f'{_FIRST_NODE}=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)\n' * (nodes > 1)
-            header = f"#!/bin/sh\n#SBATCH --nodes={nodes} --ntasks-per-node=1 {resources}\n"
-            scripts[f"{folder}/{name}.sbatch"] = f"{header}{first}exec srun {text}\n"
-    return scripts

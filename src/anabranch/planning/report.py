@@ -6,8 +6,8 @@ from pathlib import Path
 from anabranch.api.report.charts import build_bar_chart, build_line_chart, mark_limit
 from anabranch.api.report.page import Page, Section, Table, Tile
 from anabranch.planning import table
-from anabranch.planning.commands import name_commands
 from anabranch.planning.result import PLAN_FILE, Plan
+from anabranch.planning.scripts import name_commands
 from anabranch.training.run_directory import unreadable_error
 from anabranch.utils.charts import Axis, Series
 from anabranch.utils.formatting import format_bit_rate, format_bytes, format_three_digits

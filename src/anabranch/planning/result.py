@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.planning.commands import make_scripts
 from anabranch.planning.figures import PlanFigures, PlanRow
+from anabranch.planning.scripts import make_scripts
 from anabranch.planning.table import format_plan
 from anabranch.training.run_directory import read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_bytes, write_json

@@ -94,7 +94,7 @@ def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tup
             "yourself."
         )
     if splits.targets and train.labels is not None:
-        raw_targets = replace(splits, train=Examples(splits.targets.inverse_transform(train.labels)))
+        raw_targets = replace(splits, train=Examples(splits.targets.restore_targets(train.labels)))
         splits = splits.with_targets(_fit_global_scaling(comm, raw_targets, "standard"))
         train, test = splits.train, splits.test or test
     if splits.table and len(set(all_gather_object(comm, str(test.features.dtype)))) > 1:

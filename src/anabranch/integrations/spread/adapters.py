@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
-from greenlet import GreenletExit, getcurrent
+from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
@@ -27,6 +27,31 @@ from anabranch.strategies.task_state import Scope
 from anabranch.types import Batch
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches
+
+
+def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
+    """Return a function that continues `run` in a greenlet until it waits for the user's loop, and raises its errors.
+
+    greenlet loses the error of a greenlet that ends while it disposes of one that another thread has collected.
+    """
+    errors: list[BaseException] = []
+
+    def keep_error() -> None:
+        try:
+            run()
+        except GreenletExit:
+            pass
+        except BaseException as error:
+            errors.append(error)
+
+    body = greenlet(keep_error)
+
+    def resume() -> None:
+        body.switch()
+        if errors:
+            raise errors.pop()
+
+    return resume
 
 
 def _wait_for_loop() -> None:

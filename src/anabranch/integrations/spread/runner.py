@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
-from greenlet import greenlet
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -30,6 +29,7 @@ from anabranch.integrations.spread.adapters import (
     find_sparse_parameters,
     is_creating_state,
     is_fused,
+    make_resumable,
     watching_scaler,
 )
 from anabranch.integrations.spread.wrappers import BufferBroadcast, check_same_weights, has_newly_loaded_state
@@ -379,15 +379,15 @@ class Runner:
 
         if self._sites:
             self._sites.attach(task)
-        self._greenlet = greenlet(run)
+        self._resume = make_resumable(run)
         self._switch()
         self.flat.push()
 
     def _switch(self) -> None:
         """Resume the strategy until it pauses. It starts again if the other sites have sent their state."""
         if not self._sites:
-            self._greenlet.switch()
-        elif restored := self._sites.catch_new_state(self._greenlet.switch):
+            self._resume()
+        elif restored := self._sites.catch_new_state(self._resume):
             self._restart(restored)
             restored.tensors.clear()
             self.edits.restore(None)
@@ -451,7 +451,7 @@ class Runner:
             self._report_partial_resume()
         self._loop.used = [p.grad is not None for p in self.flat.parameters]
         self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
-        self._greenlet.switch()
+        self._resume()
         self._push_if_needed()
 
     def _plan_step(self) -> None:

@@ -59,4 +59,4 @@ def evaluate_regressor(network: nn.Module, batches: Iterable[Batch], scaling: Sc
     with evaluating(network):
         pairs = [(batch.y.cpu(), batch.through(network).cpu()) for batch in batches if batch.y is not None]
     targets, outputs = (torch.cat(parts) for parts in zip(*pairs, strict=True))
-    return RegressionResult(scaling.inverse_transform(targets), scaling.to_predictions(outputs))
+    return RegressionResult(scaling.restore_targets(targets), scaling.inverse_transform(outputs))

@@ -88,7 +88,7 @@ def with_saved_prices(cluster: Cluster, saved: Path | Mapping[str, Any] | None) 
     """
     if isinstance(saved, Path):
         saved = _read_saved(saved) if saved.exists() else None
-    network = saved.get("network") if saved else None
+    network = saved.get("network") if isinstance(saved, Mapping) else None
     if not isinstance(network, Mapping) or network.get("long_links"):
         return cluster
     return replace(cluster, network=replace(cluster.network, long_links=False))
