@@ -88,7 +88,7 @@ class Hosts:
             os.kill(process, number)
 
     def set_link(self, host: int, other: int, *, is_up: bool) -> None:
-        """Cut or restore the way from `host` to `other`. Open connections hear nothing of it."""
+        """Cut or restore the way from `host` to `other`. Open connections get no notice of it."""
         route = ["route", "del" if is_up else "add", "blackhole", self.get_address(other)]
         subprocess.run(["ip", "-n", f"mph{host}", *route], check=False, capture_output=True)
 

@@ -228,7 +228,7 @@ def fixed_sites():
 
 
 def lost_worker():
-    """On Gloo, the strategies with a server cannot go on without a worker, and say so."""
+    """On Gloo, the strategies with a server cannot continue without a worker, and say so."""
 
     def fit(rank, strategy):
         dist.init_process_group("gloo", f"file://{FOLDER}/{strategy}", rank=rank, world_size=3)

@@ -74,7 +74,7 @@ def test_two_sites_of_fit_equal_two_workers_bitwise(strategy, codec, coordinator
 
 
 @pytest.mark.parametrize("strategy", [*ELASTIC, "diloco --compress int8", "averaging --compress topk:0.3"])
-def test_job_waits_below_min_replicas_and_goes_on_with_a_newcomer(strategy, coordinator):
+def test_job_waits_below_min_replicas_and_continues_with_a_newcomer(strategy, coordinator):
     stayer = start(train, coordinator, 0, strategy, steps=22)
     with pytest.raises(Crash):
         train(coordinator, 1, strategy, before_step=at_step(9, crash))

@@ -210,7 +210,7 @@ def fit(
             separately, and may fail and join. A site is one worker, which `parallelism="fsdp"` can shard.
         site: Name of this site, which selects the order of its data. A name such as "0/3" reads only part 0 of 3.
         min_replicas: Number of sites below which the job saves and waits. Default: 1.
-        deadline: Seconds after which a round goes on without a slow site, which then rejoins. Default: no limit.
+        deadline: Seconds after which a round continues without a slow site, which then rejoins. Default: no limit.
         partitioned: Whether each rank passes only its own shard as `data`. Otherwise every rank passes the full
             dataset, which is divided among the workers.
         partition: How the training set is divided among the workers. "shuffled", the default, is IID. "sorted" or

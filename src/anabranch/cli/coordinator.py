@@ -108,17 +108,18 @@ def describe_sites(job: Job, pulses: Mapping[str, Pulse], *, is_held_up: bool) -
     """Return the name, the step and the activity of each site. `is_held_up` tells that a round takes long."""
     absent, rows = job.list_absent(), []
     for site in dict.fromkeys([*job.members, *map(get_site, job.roster)]):
-        own = [pulses.get(process, Pulse()) for process in job.list_processes(site)]
-        step, is_silent = own[0].status.get("step"), max(pulse.silence for pulse in own) > _LONG_WAIT_SECONDS
+        lanes = [pulses.get(process, Pulse()) for process in job.list_processes(site)]
+        step = lanes[0].status.get("step")
+        is_silent = max(pulse.silence for pulse in lanes) > _LONG_WAIT_SECONDS
         if site not in job.members:
-            if is_silent or not own[0].status.get("waits"):
+            if is_silent or not lanes[0].status.get("waits"):
                 continue
             activity = "waits to be admitted"
         elif is_silent:
             activity = "silent"
         elif site == job.receiver:
             activity = f"receives the state of {get_name(job.members[0])}"
-        elif missing := own[0].status.get("missing"):
+        elif missing := lanes[0].status.get("missing"):
             activity = f"waits for {missing} more to join"
         elif is_held_up and site not in absent:
             activity = f"waits for {format_name_list([*map(get_name, absent)])}" if absent else "exchanges"

@@ -233,7 +233,7 @@ class TimeSpent(NamedTuple):
 
 
 class LinkUsage(NamedTuple):
-    """The bytes that one rank has sent over a long link, and the seconds in which its transfers were under way.
+    """The bytes that one rank has sent over a long link, and the seconds in which its transfers were in flight.
 
     A transfer counts until this rank notices its end, so the seconds include waits for a slower site.
     """

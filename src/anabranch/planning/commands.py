@@ -24,7 +24,7 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.utils.option_names import to_standard_value
 
 DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
-"""The placeholders for what a plan was not told."""
+"""The placeholders for the options that a plan was not given."""
 TCP_WINDOW = 4 << 20
 """The bytes that one connection carries per round trip, with Linux's default buffers."""
 
@@ -36,7 +36,7 @@ _MAX_WARM_UP = 2000
 
 @dataclass(frozen=True)
 class Job:
-    """What the commands of all strategies share.
+    """The settings that the commands of all strategies share.
 
     Attributes:
         model: The model as `train` names it.

@@ -1,4 +1,4 @@
-"""What a strategy costs in loss, from published measurements of language models, and what that costs in steps.
+"""A strategy's loss penalty, from published measurements of language models, and the steps that make up for it.
 
 With N parameters, M replicas and a period of H steps, DiLoCo's loss after equal tokens exceeds that of data parallelism
 by the fraction

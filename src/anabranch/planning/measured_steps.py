@@ -75,10 +75,10 @@ def _convert(content: Mapping[str, Any], key: str) -> MeasuredSteps:
         )
     strategies = []
     for candidate in candidates:
-        result, own = results[candidate["name"]], lengths[candidate["name"]]
-        ratios = [steps / other for steps, other in zip(own, lengths[reference], strict=True)]
-        cost = LossCost(None, fmean(own) / fmean(lengths[reference]), (min(ratios), max(ratios)))
-        if math.inf in own:
+        result, run_lengths = results[candidate["name"]], lengths[candidate["name"]]
+        ratios = [steps / other for steps, other in zip(run_lengths, lengths[reference], strict=True)]
+        cost = LossCost(None, fmean(run_lengths) / fmean(lengths[reference]), (min(ratios), max(ratios)))
+        if math.inf in run_lengths:
             cost = LossCost(gap="the target of the comparison was missed")
         text = " ".join([candidate["strategy"], *map(quote_argument, candidate["options"])])
         strategies.append(ComparedStrategy(text, result.get("period"), result.get("learning_rate"), cost))

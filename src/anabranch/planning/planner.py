@@ -106,11 +106,11 @@ class Planner:
         if any(outcome.row.commands for outcome in outcomes):
             yield from describe_placeholders(job)
         if step.layout.autocast and job.topology.size > 1:
-            own = self._choose_own_layout(max(outcome.row.strategy_bytes or 0.0 for outcome in outcomes))
-            if own.fits and own.seconds < _WORTH_A_NOTE * step.seconds:
+            fastest = self._choose_own_layout(max(outcome.row.strategy_bytes or 0.0 for outcome in outcomes))
+            if fastest.fits and fastest.seconds < _WORTH_A_NOTE * step.seconds:
                 yield (
                     f"The layout is the fastest that `train` executes. In your own loop with `spread`, a worker's step "
-                    f"would be {1 - own.seconds / step.seconds:.0%} shorter with {own.layout.describe()}."
+                    f"would be {1 - fastest.seconds / step.seconds:.0%} shorter with {fastest.layout.describe()}."
                 )
 
     def _plan(self, label: str, parsed: ParsedStrategy) -> Outcome:

@@ -109,9 +109,9 @@ def _build_bandwidth_section(plan: Plan) -> Section | None:
     positions = sorted({float(x) for curve in series for x in curve.x})
     target = [100 * plan.target_utilization] * len(positions)
     series.append(Series(f"{plan.target_utilization:.0%}", positions, target, reference=True, markers=False))
-    if math.isfinite(own := GIGABITS_PER_BYTE * plan.bandwidth):
+    if math.isfinite(gigabits := GIGABITS_PER_BYTE * plan.bandwidth):
         name = f"your link, {format_bit_rate(plan.bandwidth)}"
-        series.append(Series(name, [own, own], [0, 100], reference=True, markers=False))
+        series.append(Series(name, [gigabits, gigabits], [0, 100], reference=True, markers=False))
     note = f"The cluster has {format_bit_rate(plan.bandwidth)} {plan.link}. The latency is the same at all points."
     x, y = Axis(f"bandwidth {plan.link} (Gbit/s)", log=True), Axis("utilization (%)", from_zero=True)
     chart = build_line_chart("utilization", "Utilization against bandwidth", note, series, x, y)

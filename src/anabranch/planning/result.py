@@ -73,13 +73,13 @@ class Plan(PlanFigures):
         check_plan_replaceable(Path(folder))
         scripts, earlier = make_scripts(self), make_scripts(Plan.load(folder)) if path.exists() else {}
         existing = {name: script for name in scripts | earlier if (script := path.parent / name).is_file()}
-        own = {name for name, script in existing.items() if script.read_bytes() == earlier.get(name, "").encode()}
-        if foreign := sorted(existing.keys() & scripts.keys() - own):
+        unedited = {name for name, script in existing.items() if script.read_bytes() == earlier.get(name, "").encode()}
+        if foreign := sorted(existing.keys() & scripts.keys() - unedited):
             raise UsageError(
                 f"{existing[foreign[0]]} was edited or written by another program, so it is kept. Move it, or choose "
                 "another directory."
             )
-        for name in own:
+        for name in unedited:
             existing[name].unlink()
             with suppress(OSError):  # It holds other files.
                 existing[name].parent.rmdir()

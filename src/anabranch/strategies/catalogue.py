@@ -89,6 +89,11 @@ _SHARDED = (
 _NEAREST = {
     **dict.fromkeys(("fsdp", "fsdp2", "zero", "zero1", "zero2", "zero3", "deepspeed"), _SHARDED),
     "fedprox": f"FedProx is the strategy averaging with a proximal term, such as {flag('proximal', 0.01)}.",
+    **dict.fromkeys(
+        ("fedadam", "fedopt"),
+        "It is averaging with an optimizer on the server. In Python, pass "
+        "anabranch.Averaging(rule, outer_optimizer=lambda weights: torch.optim.Adam(weights, 0.01)).",
+    ),
 }
 """Advice for well-known algorithms that are not the name of a strategy."""
 

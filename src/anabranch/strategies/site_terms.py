@@ -1,4 +1,4 @@
-"""What all sites of a job must share. A site whose terms differ is refused."""
+"""The settings that all sites of a job must share. A site whose terms differ is refused."""
 
 import zlib
 from collections.abc import Callable
@@ -31,8 +31,8 @@ def describe_strategy(strategy: Any, option: str, *, may_be_fixed: bool = True) 
     if getattr(strategy, "every", 1) is None:
         raise UsageError(f"{flag(option)} needs rounds of a number of steps, not of an epoch. Set {flag('every')}.")
     unsupported = {"balance": False, "take_part": 1, "push": "gradients"}
-    if found := [key for key, default in unsupported.items() if getattr(strategy, key, default) != default]:
-        raise UsageError(f"{flag(option)} cannot be combined with {flag(found[0])}. Remove one of them.")
+    if conflicts := [key for key, default in unsupported.items() if getattr(strategy, key, default) != default]:
+        raise UsageError(f"{flag(option)} cannot be combined with {flag(conflicts[0])}. Remove one of them.")
     if name != "allreduce" and strategy.compress.startswith("powersgd"):
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
     values = {f.name: getattr(strategy, f.name) for f in fields(strategy) if f.name not in ("rule", "offload")}

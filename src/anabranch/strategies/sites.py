@@ -153,7 +153,7 @@ class Sites:
         return join_common(self._task.registered).to(self._task.objective.weights.device)
 
     def save(self, comm: Communicator) -> None:
-        """Write a checkpoint of the last committed round, while the next is under way. `comm` is the site's own."""
+        """Write a checkpoint of the last committed round, while the next is in flight. `comm` is the site's own."""
         task = self._task
         if self._phase != REGULAR or task.steps == self._first_step:  # There is nothing new to save.
             return
@@ -188,13 +188,13 @@ class Sites:
         for number, buffer in enumerate(self._get_buffers()):
             if (x := received.pop(f"{_BUFFER}{number}", None)) is not None and x.shape == buffer.shape:
                 buffer.detach().copy_(x)
-        own = self._task.state(settle=False)
-        kept = {name: x for name, x in own.tensors.items() if own.scopes[name] != "replicated"}
+        state = self._task.state(settle=False)
+        local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
-        kept = {name: x for name, x in kept.items() if not name.startswith(("unsent", "delta."))}
+        local = {name: x for name, x in local.items() if not name.startswith(("unsent", "delta."))}
         position = torch.tensor(self.membership.lane.position, device="cpu").view(1, 1, -1)
         weights = {} if "weights" in received else {"weights": join_common(received)}
-        return kept | received | weights | {MEMBERSHIP: position}
+        return local | received | weights | {MEMBERSHIP: position}
 
     def _store_position(self) -> None:
         self._position.view(-1).copy_(torch.tensor(self.membership.lane.position, device="cpu"))

@@ -4,6 +4,7 @@ import dataclasses
 import json
 import math
 import re
+import reprlib
 import tomllib
 import unicodedata
 from pathlib import Path
@@ -196,4 +197,4 @@ def _check_type(value: Any, hint: Any, where: _Location, name: str) -> None:
 
 
 def _type_error(value: Any, where: _Location, name: str, reason: str) -> UsageError:
-    return UsageError(f"{where}: Invalid value {name} = {value!r} ({reason}).")
+    return UsageError(f"{where}: Invalid value {name} = {reprlib.repr(value)} ({reason}).")

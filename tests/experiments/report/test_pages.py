@@ -306,7 +306,7 @@ def test_multi_run_report_accepts_unfinished_runs(tmp_path: Path) -> None:
     (layer / "steps.jsonl").write_text("".join(line for line in lines if TUNING not in line))
     page = build_multi_run_page(read_runs([begun, layer, finished]))
     assert [trace["name"] for trace in chart(page, "Reconstruction error vs. time").figure["data"]] == ["layer"]
-    assert part(page, "Results per run").rows[0][-2:] == ("not finished", "–")  # type: ignore[union-attr]
+    assert part(page, "Results per run").rows[0][1:3] == ("–", "not finished")  # type: ignore[union-attr]
 
 
 def test_run_names_are_shortest_unique_path_suffixes() -> None:

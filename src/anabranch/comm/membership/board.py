@@ -81,7 +81,7 @@ class Coordinator:
 
 @dataclass
 class Pulse:
-    """What this process has seen of another's heartbeat.
+    """Another process's heartbeat, as this process has seen it.
 
     Attributes:
         status: The content of the last heartbeat.
@@ -120,7 +120,7 @@ class Board:
         self._changed, self._wake = threading.Condition(), threading.Event()
         self._outbox, self._posted = SimpleQueue[bytes](), dict[bytes, float]()
         self._listener: socket.socket | None = None
-        self._heard_at, self._generation, self._closed = time.monotonic(), 0, threading.Event()
+        self._answered_at, self._generation, self._closed = time.monotonic(), 0, threading.Event()
         self._threads: list[threading.Thread] = []
         self._start(self._supervise)
 
@@ -143,7 +143,7 @@ class Board:
     @property
     def unreachable_seconds(self) -> float:
         """The seconds since the store last answered."""
-        return time.monotonic() - self._heard_at
+        return time.monotonic() - self._answered_at
 
     def post(self, event: Event) -> None:
         """Append `event` to the log, unless that was just done. It may get lost, so repeat it until it has effect."""
@@ -229,8 +229,8 @@ class Board:
             answer = store.compare_set(_LOG, cast(str, expected), cast(str, job.to_log() if is_long else _NO_VALUE))
             if not is_current():
                 return
-            self._heard_at = time.monotonic()
-            self.round_trip = min(self.round_trip, self._heard_at - began)
+            self._answered_at = time.monotonic()
+            self.round_trip = min(self.round_trip, self._answered_at - began)
             if answer != log:
                 log, job, pause = answer, Job.from_log(answer), _FIRST_POLL_SECONDS
                 with self._changed:

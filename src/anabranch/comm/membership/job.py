@@ -40,7 +40,7 @@ class Position(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """What a lane announces in a round. `weight` is 0 if it contributes nothing."""
+    """A lane's announcement in a round. `weight` is 0 if it contributes nothing."""
 
     step: int
     phase: int
@@ -195,7 +195,7 @@ class Job:
         return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
 
     def _retry(self, event: Event) -> "Job":
-        """Start another attempt, on new connections. Messages of the old one may still be under way."""
+        """Start another attempt, on new connections. Messages of the old one may still be in flight."""
         return replace(
             self,
             attempt=str(event["id"]),

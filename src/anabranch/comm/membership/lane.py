@@ -39,7 +39,7 @@ _TOLERANCE = 1e-3  # Different processors round differently, so the common weigh
 
 @dataclass(frozen=True)
 class SiteSettings:
-    """How one process takes part in a job.
+    """The settings with which one process takes part in a job.
 
     Attributes:
         coordinator: The job's store.
@@ -127,7 +127,7 @@ class Lane:
         position: The identity of the state that the site holds.
         max_bytes: The largest state that this process accepts.
         is_outside: Whether the site waits to be admitted.
-        hindrance: What the site waits for, if that is not a round under way, or "".
+        hindrance: What the site waits for, if that is not a round in flight, or "".
     """
 
     def __init__(self, settings: SiteSettings, position: Position) -> None:
@@ -198,7 +198,7 @@ class Lane:
     def run_round(self, proposal: Proposal) -> Committed | Received | None:
         """Take part in a round until it is committed.
 
-        If it goes on without this site, return the state with which the site has been admitted again, or None if the
+        If it continues without this site, return the state with which the site has been admitted again, or None if the
         site's training is ending.
         """
         attempt, transfer, voted = None, None, None
@@ -236,7 +236,7 @@ class Lane:
         raise AssertionError
 
     def serve(self, steps: int, tensors: Mapping[str, Tensor], ended: threading.Event) -> list[str]:
-        """Send the state to the sites that lane 0 admits, and return those. The other lanes go on until `ended`."""
+        """Send the state to the sites that lane 0 admits, and return those. The other lanes send until `ended`."""
         transfer, tried, admitted = None, list[str](), list[str]()
         for job in self._follow():
             if transfer and transfer.connections.name != job.transfer:
@@ -367,14 +367,14 @@ class Lane:
 
     def _may_join(self, job: Job) -> bool:
         """Return whether this site fits `job`. If not, raise an error once it is clear that the job is alive."""
-        namesakes = [member for member in job.members if get_name(member) == get_name(self._site)]
+        same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         witnesses, problem = job.members, None
         if job.terms != self._digest:
             problem = self._describe_difference(self.board.get_terms(job.terms))
         elif self.position.origin != job.position.origin and self.position.round and job.position.round:
             problem = "it holds the state of another job. Use another coordinator, or start this site without resuming"
-        elif namesakes:
-            witnesses, problem = namesakes, "a running site has the same name. Give each site a name of its own"
+        elif same_name:
+            witnesses, problem = same_name, "a running site has the same name. Give each site a name of its own"
         elif len(job.members) >= self._max_members:
             problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more"
         pulses = [self.board.pulses.get(job.list_processes(member)[0]) for member in witnesses]
@@ -384,11 +384,11 @@ class Lane:
 
     def _describe_difference(self, text: str | None) -> str:
         try:
-            theirs = dict(json.loads(text or ""))
+            terms = dict(json.loads(text or ""))
         except (ValueError, TypeError, RecursionError):
             return "" if text is None else "the job's settings cannot be read. Use the same version of Anabranch"
-        names = [name for name in theirs | self._terms if theirs.get(name) != self._terms.get(name)]
-        parts = [f"{n} is {self._terms.get(n, 'unset')} here, but {theirs.get(n, 'unset')} in the job" for n in names]
+        names = [name for name in terms | self._terms if terms.get(name) != self._terms.get(name)]
+        parts = [f"{n} is {self._terms.get(n, 'unset')} here, but {terms.get(n, 'unset')} in the job" for n in names]
         more = f" ({len(parts) - 3} more differences)" * (len(parts) > 3)
         return f"{'; '.join(parts[:3])}{more}. Give all sites the same model, strategy and options"
 

@@ -29,7 +29,7 @@ from anabranch.utils.status import logger
 T = TypeVar("T")
 Record = dict[str, Any]
 Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
-"""A function that returns the steps and the tensors that a newcomer needs. No round may be under way afterwards."""
+"""A function that returns the steps and the tensors that a newcomer needs. No round may be in flight afterwards."""
 
 _CHECK_SECONDS, _GRACE_TIMEOUTS = 0.1, 3
 _SAY_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
@@ -44,14 +44,14 @@ class Rejoined(Exception):
 
 
 class Hooks(NamedTuple):
-    """What a site does while it cannot train: `save` its state, and `check_stop`, which may raise an error."""
+    """The calls of a site that cannot train: `save` stores its state, and `check_stop` may raise an error."""
 
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
 
 
 class Round:
-    """A round under way in the background."""
+    """A round in flight in the background."""
 
     def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
         self.work, self.proposal, self.future = work, proposal, run_in_background(work)
@@ -62,7 +62,7 @@ def check_site_options(name: object, min_replicas: object, deadline: object) -> 
     if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
         raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
     if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
-        raise UsageError(f"{flag('min_replicas')} must be a whole number of at least 1, got {min_replicas!r}.")
+        raise UsageError(f"{flag('min_replicas')} must be an integer of at least 1, got {min_replicas!r}.")
     if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
         raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
 
@@ -86,7 +86,7 @@ class Membership:
 
     Attributes:
         log: The membership log: an entry for each round of this site, and for each of its admissions.
-        has_left: Whether the site has ended its training while the others go on.
+        has_left: Whether the site has ended its training while the others continue.
         waited: Seconds that training has waited for other sites.
     """
 
@@ -103,7 +103,7 @@ class Membership:
         self.log: list[Record] = []
         self._reduce, self._record = reduce, record or self.log.append
         self._hindered_at: float | None = None
-        self._told = 0  # 1 once the wait is in the log, and 2 once there was a warning
+        self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
         self._has_entered, self._began = False, time.monotonic()
 
     @property
@@ -152,7 +152,7 @@ class Membership:
         """Return the result of a round's exchange, and the mean weight of those who took part in it.
 
         Raises:
-            Rejoined: The round went on without this site, which has since been admitted again.
+            Rejoined: The round continued without this site, which has since been admitted again.
         """
         before, began = self.lane.position, time.monotonic()
         outcome = self._await(pending.work, pending.future)
@@ -243,15 +243,15 @@ class Membership:
             self._endure(is_hindered=bool(is_hindered), may_stop=bool(may_stop), saves=self._has_entered)
 
     def _endure(self, *, is_hindered: bool, may_stop: bool, saves: bool) -> None:
-        """Save once and tell the user if the site cannot go on for a while, and look for a request to stop."""
+        """Save once and tell the user if the site cannot continue for a while, and look for a request to stop."""
         if not is_hindered:
             self._hindered_at = None
         elif self._hindered_at is None:
-            self._hindered_at, self._told = time.monotonic(), 0
+            self._hindered_at, self._wait_level = time.monotonic(), 0
         seconds = time.monotonic() - (self._hindered_at or time.monotonic())
         [level] = self._decide((seconds > _SAY_SECONDS) + (seconds > _WARN_SECONDS))
-        if level > self._told:
-            self._told, text = level, f"Waiting for {self.lane.hindrance or 'the other sites'}."
+        if level > self._wait_level:
+            self._wait_level, text = level, f"Waiting for {self.lane.hindrance or 'the other sites'}."
             if level == 1:
                 self._say(text)
                 if saves:
@@ -268,7 +268,7 @@ class Membership:
         donor = get_name(job.members[0])
         text = f"{self.name} has joined at step {received.steps:,}, with the state of {donor}."
         if was_member and self.settings.lane == 0:
-            notice(escape_unprintable(f"A round went on without this site. {text}"))
+            notice(escape_unprintable(f"A round continued without this site. {text}"))
         else:
             self._say(text)
         self._log("join", step=received.steps, source=donor, seconds=round(received.seconds, 3))

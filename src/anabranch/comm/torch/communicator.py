@@ -196,7 +196,7 @@ class TorchCommunicator:
         assert process.rendezvous is not None
         group = make_group(process.rendezvous, f"{self._name} link", self.rank, self.size, connections)
         link = GlooLink(group, connections, float(longest), process.meter)
-        self._group.barrier().wait()  # An error of the first rank to go on could not yet be reported to the others.
+        self._group.barrier().wait()  # An error of the first rank to leave could not yet be reported to the others.
         return link
 
     @property

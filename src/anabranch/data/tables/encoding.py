@@ -271,9 +271,9 @@ def code_examples(
 ) -> CodedExamples:
     """Like `encode_examples`, but with one stored value for each column."""
     stored = examples.features if examples.rows is None else examples.features[examples.rows]
-    own = {field.name: getattr(examples, field.name) for field in fields(Examples)}
+    values = {field.name: getattr(examples, field.name) for field in fields(Examples)}
     coded = {"features": index_categories(stored, category_names, encoding, quiet=quiet), "rows": None}
-    return CodedExamples(**own | coded, encoder=Encoder(encoding))
+    return CodedExamples(**values | coded, encoder=Encoder(encoding))
 
 
 def encode_examples(

@@ -56,14 +56,14 @@ def check_identifiers(
     One that predicts them only because the rows are sorted by class is dropped too.
     """
     suspects = {*find_identifiers(table, columns), *filter(partial(_is_counter, table), columns if columns[1:] else ())}
-    labels, kept = y.astype(np.float64) if is_regression else pd.factorize(y)[0], []
+    labels, useful = y.astype(np.float64) if is_regression else pd.factorize(y)[0], []
     is_sorted = not is_regression and np.count_nonzero(np.diff(labels)) == labels.max()
     for index in filter(table.is_parsed, sorted(suspects)):
         values = table.numbers(index).astype(np.float64)
         follows_rows = abs(np.sign(np.nan_to_num(np.diff(values))).mean()) > 0.9
         if not (is_sorted and follows_rows) and is_related(values, labels, is_regression=is_regression):
-            kept.append(index)
-    return sorted(suspects - set(kept)), [index for index in kept if _is_counter(table, index)]
+            useful.append(index)
+    return sorted(suspects - set(useful)), [index for index in useful if _is_counter(table, index)]
 
 
 def _is_counter(table: Table, index: int) -> bool:

@@ -33,8 +33,8 @@ def choose_test_rows(examples: Examples, names: Sequence[str], order: Tensor, co
     quotas = shares.astype(np.int64)
     quotas[np.argsort(quotas - shares, kind="stable")[: count - quotas.sum()]] += 1
     by_class = groups[ordered[np.argsort(classes[ordered], kind="stable")]]
-    for own, quota in zip(np.split(by_class, np.cumsum(np.bincount(classes[ordered]))[:-1]), quotas, strict=True):
-        chosen[own[sizes[own].cumsum() - sizes[own] / 2 <= quota]] = True
+    for members, quota in zip(np.split(by_class, np.cumsum(np.bincount(classes[ordered]))[:-1]), quotas, strict=True):
+        chosen[members[sizes[members].cumsum() - sizes[members] / 2 <= quota]] = True
     is_test = chosen[groups]
     if is_test.all() or not is_test.any():
         is_test = np.isin(np.arange(rows), order[:count].numpy())

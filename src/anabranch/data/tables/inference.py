@@ -137,7 +137,7 @@ class TypeInference:
     def _as_marked(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
         """Return the column as numeric if some of its amounts are written as (5), 5- or <5."""
         marked = [text for text in cells if remove_marks(text) != text] if self._schema.spreadsheet_notation else []
-        # Among a few whole numbers, such cells are grades or age groups.
+        # Among a few integers, such cells are grades or age groups.
         if not marked or (len(cells) <= _FEW_VALUES and not any(re.search(r"\d[.,]\d", text) for text in cells)):
             return None
         plain = Counter[str]()

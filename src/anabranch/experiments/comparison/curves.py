@@ -39,7 +39,7 @@ class LearningCurve:
         total_seconds: Duration of the run.
         final: Error of the final model.
         bytes_per_worker: Bytes sent per worker, or None if they were not counted.
-        waiting: Fraction of the time in which a worker neither computed nor communicated, or None if not measured.
+        waiting: Fraction of a worker's time spent waiting for other ranks and transfers, or None if not measured.
         staleness: Mean staleness of the pushed updates, or None if there were no pushes.
         diverged: Whether training diverged. If so, the run has the metric's worst error and no times.
         remark: Warning that the run learned nothing, or an empty string.
@@ -165,7 +165,7 @@ def _add_simulated_times(untimed: LearningCurve, row: dict[str, Any], lines: lis
         seconds=tuple(line["virtual_clock"] for line in lines),
         total_seconds=row["virtual_seconds"],
         bytes_per_worker=row["bytes_per_worker"],
-        waiting=row["waiting"],
+        waiting=row["waiting"] + row.get("communicating", 0.0),
         staleness=row.get("mean_staleness"),
         remark=row.get("remark", ""),
     )

@@ -143,7 +143,7 @@ def _format_interval(value: Interval, template: str) -> str:
 
 def _format_error_at(place: Place, seconds: float) -> str:
     errors = place.result.errors_at(seconds)
-    return "not yet tested" if errors is None else _format_errors(errors, place.result)
+    return "-" if errors is None else _format_errors(errors, place.result)
 
 
 def _make_cost_table(study: Study) -> ResultTable:

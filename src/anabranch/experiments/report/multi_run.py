@@ -124,13 +124,13 @@ def build_results_table(runs: Sequence[Run]) -> Table:
     """Build a table with the main settings and results of each run."""
     headers = (
         "run",
+        f"{get_common_split(runs)} error",
+        "training time",
         "model",
         "data",
         "strategy",
         "workers",
         "backend",
-        f"{get_common_split(runs)} error",
-        "training time",
         "examples/s",
     )
     return Table("Results per run", headers, tuple(_row(run) for run in runs))
@@ -141,13 +141,13 @@ def _row(run: Run) -> tuple[str, ...]:
     value = get_test_error(run)
     return (
         run.name,
+        "–" if value is None else f"{100 * value:.2f}%",
+        format_duration(summary["seconds"]) if summary else "not finished",
         run.config["model"]["model"],
         run.config["data"]["data"],
         run.strategy,
         str(summary["workers"] if summary else parallel["workers"]),
         parallel["world"],
-        "–" if value is None else f"{100 * value:.2f}%",
-        format_duration(summary["seconds"]) if summary else "not finished",
         format_value(summary["samples_per_second"] and round(summary["samples_per_second"])) if summary else "–",
     )
 

@@ -126,7 +126,7 @@ def spread(
             process. "allreduce" takes exactly `min_replicas` sites, and ends if one fails.
         site: With `store`, the name of this site, which should also select its data. Default: host name and process ID.
         min_replicas: Number of sites below which training waits, with `survive` or `store`. Default: 1.
-        deadline: Seconds after which a round goes on without a slow site, which then rejoins. Default: no limit.
+        deadline: Seconds after which a round continues without a slow site, which then rejoins. Default: no limit.
         world: Deprecated name of `backend`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
             or `compress="int8"` (message compression). The class of each strategy documents its options.

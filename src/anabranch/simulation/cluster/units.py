@@ -63,8 +63,10 @@ def parse_link_option(name: Literal["bandwidth", "latency"], value: float | str)
     Raises:
         UsageError: If `value` is invalid, or is text without a unit whose value is implausible in the base unit.
     """
-    number = parse_quantity(value, "bandwidth" if name == "bandwidth" else "time", flag(name))
     text = _QUANTITY.fullmatch(value.strip()) if isinstance(value, str) else None
+    if name == "bandwidth" and text and _get_scale(text[2], name) is None:
+        raise UsageError(f"{flag(name)} needs a unit per second, as in 10Gbit/s or 1.25GB/s, got {value!r}.")
+    number = parse_quantity(value, "bandwidth" if name == "bandwidth" else "time", flag(name))
     if text and not text[2] and _is_implausible(name, number):
         examples = " or ".join(text[1] + unit for unit in _LINK_UNITS[name][1:])
         raise UsageError(f"{flag(name)} {text[1]} needs a unit, as in {examples}.")

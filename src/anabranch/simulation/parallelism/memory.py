@@ -57,8 +57,8 @@ def estimate_memory(
     if layout.weight_bytes > layout.value_bytes:  # The weights are their own fp32 copy, and matmuls keep their casts.
         state_bytes -= layout.weight_bytes
         is_freed = layout.recomputation == "full" and layout.zero == 3  # Without FSDP, autocast caches them.
-        kept = [shard.parameters * (1 if is_freed and shard.is_block else length) for shard, length in stage]
-        weights += sum(kept) * layout.value_bytes
+        resident = [shard.parameters * (1 if is_freed and shard.is_block else length) for shard, length in stage]
+        weights += sum(resident) * layout.value_bytes
     if layout.gradient_bytes < 4 and passes > 1 and not layout.gathers_each_pass:  # Those keep only fp32 shards.
         gradients += 4 * count_held(stage, layout, level=2, trainable=True, in_use=0)
     optimizer = count_held(stage, layout, level=1, trainable=True, in_use=0) * state_bytes
@@ -84,13 +84,13 @@ def count_held(stage: Stage, layout: WorkerLayout, *, level: int, trainable: boo
     total = 0.0
     for group, replicas in enumerate((layout.replicas, layout.replicas // layout.experts)):
         counts = [(shard.split(trainable=trainable)[group], length, shard.is_block) for shard, length in stage]
-        whole = sum(count * length for count, length, _ in counts)
+        unsharded = sum(count * length for count, length, _ in counts)
         if layout.zero < level or replicas == 1 or (level > 1 and layout.pipeline > 1):
-            total += whole
+            total += unsharded
             continue
         gathered = in_use * max(count for count, _, _ in counts)
         if in_use and (blocks := [count for count, _, is_block in counts if is_block]):
             # FSDP keeps all layers outside the blocks gathered, and copies a block once more for its collective.
             gathered = (in_use + 1) * max(blocks) + sum(count * n for count, n, is_block in counts if not is_block)
-        total += whole / replicas + min(gathered, whole)
+        total += unsharded / replicas + min(gathered, unsharded)
     return total

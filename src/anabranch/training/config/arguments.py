@@ -126,6 +126,7 @@ _FLAG_HINTS = {
     ),
     **dict.fromkeys(("--zero", "--tokens"), "It belongs to `anabranch plan`."),
     "--sites": "It belongs to `anabranch plan` and `anabranch compare`.",
+    **dict.fromkeys(("--num-clients", "--clients", "--world-size"), "Set the number of workers with --workers."),
     "--gpus": "Set the number of workers with --workers. To train on GPUs, add --device cuda.",
     "--strategies": "Pass one strategy with --strategy, or several to `anabranch compare`.",
 }

@@ -203,7 +203,8 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
         case "unsharded layers" if config.layout.span > 1:
             return format_unused("layers that are not sharded across ranks")
         case "steps" if is_dbn:
-            return format_unused(f"models other than a DBN, which trains by epochs, but the model is {model}")
+            unused = format_unused(f"models other than a DBN, which trains by epochs, but the model is {model}")
+            return f"{unused[:-1]}, or choose another model, such as {flag('model', 'gpt')} for text."
         case "steps" if not trains_by_steps(config.capabilities()):
             return (
                 f"{first_option} requires workers that take their steps together, one per batch, which those of "

@@ -211,7 +211,7 @@ class _Processes:
     min_replicas: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites below which the job saves and waits, for --join. Default: 1. allreduce takes exactly as many."""
     deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
-    """Seconds after which a round goes on without a slow site, which then rejoins, for --join. Default: no limit."""
+    """Seconds after which a round continues without a slow site, which then rejoins, for --join. Default: no limit."""
     allreduce: AllreduceMode = option("auto", timing=True)
     """How processes add their gradients or weights.
     ordered: in rank order, so that results are bitwise identical on every backend and number of processes.
