@@ -104,6 +104,23 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     assert json.loads(folders["b"].summary.read_text())["tasks"][0]["link"]["waiting"] > 0
 
 
+@pytest.mark.processes
+def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_same_command(launcher, tmp_path):
+    _, address = launcher.start_coordinator()
+    (tmp_path / "book.txt").write_text("The river splits and joins again. " * 300)
+    command = "train book.txt --model transformer:layers=1,hidden=32,vocabulary=256,sequence_length=16 --max-steps 200"
+    command += f" --strategy diloco --every 5 --join {address} --min-replicas 2 --auto-resume --threads 1"
+    folders = {name: RunDirectory(tmp_path / name) for name in "ab"}
+    a, b = (launcher.start(name, *command.split(), "--site", name, "--out", name) for name in "ab")
+    wait_until(lambda: len(folders["b"].read_membership()) > 1, 120)
+    b.kill()
+    launcher.await_text("a", "Waiting for 1 more site beside a.")
+    b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
+    assert b.wait(200) == 0, launcher.read("b")
+    assert a.wait(60) == 0, launcher.read("a")
+    assert len({folder.read_summary()["weights_sha256"] for folder in folders.values()}) == 1
+
+
 def list_processes(launcher):
     """Return the process of a site, or the processes that its torchrun has started."""
     children = subprocess.run(["pgrep", "-P", str(launcher.pid)], capture_output=True, text=True, check=False).stdout

@@ -129,6 +129,7 @@ class Site:
         config, preparation = self.run.config, self.run.dataset.preparation
         names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] == "training" and name not in _OWN_OPTIONS]
         terms = {to_standard_name(name): str(config[name]) for name in names}
+        terms["epochs"] = str(config.training.epoch_limit)  # A default that `max_steps` replaces is not stored.
         terms["min_replicas"] = str(config.parallel.min_replicas or 1)
         if config.training.max_steps is None:
             terms["the number of steps in an epoch"] = str(task.shard.steps)

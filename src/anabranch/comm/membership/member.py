@@ -251,13 +251,13 @@ class Membership:
         seconds = time.monotonic() - (self._hindered_at or time.monotonic())
         [level] = self._decide((seconds > _SAY_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
-            self._wait_level, text = level, f"Waiting for {self.lane.hindrance or 'the other sites'}."
+            self._wait_level, missing = level, self.lane.hindrance or "the other sites"
             if level == 1:
-                self._say(text)
+                self._say(f"Waiting for {missing}.")
                 if saves:
                     self.hooks.save()
             elif self.settings.lane == 0:
-                notice(escape_unprintable(text))
+                notice(escape_unprintable(f"Still waiting for {missing}."))
         if is_hindered or may_stop:
             self.hooks.check_stop()
 
