@@ -42,11 +42,30 @@ def run_scenarios(folder, ranks, names):
     return {name: json.loads((folder / f"{name}-0.json").read_text()) for name in names}
 
 
+class PairResults(dict):
+    """The results of two ranks, by scenario. Each group is launched on first use, as all would outlast one test."""
+
+    GROUPS = (
+        ["costs"],
+        ["strategies"],
+        ["half_precision", "sharded_half_precision", "layouts", "shared_gpu"],
+        ["fitting", "sharded_checkpoint", "recurrent"],
+    )
+
+    def __init__(self, folder):
+        self._folder, self._launched = folder, []
+
+    def __missing__(self, name):
+        [group] = [group for group in self.GROUPS if name in group]
+        assert group not in self._launched, "the launch failed in an earlier test"
+        self._launched.append(group)
+        self.update(run_scenarios(self._folder, 2, group))
+        return self[name]
+
+
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
-    names = ["costs", "strategies", "half_precision", "sharded_half_precision", "layouts", "shared_gpu"]
-    names += ["fitting", "sharded_checkpoint", "recurrent"]
-    return run_scenarios(tmp_path_factory.mktemp("pair"), 2, names)
+    return PairResults(tmp_path_factory.mktemp("pair"))
 
 
 def find_peak(counts):
