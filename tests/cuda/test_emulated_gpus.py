@@ -43,7 +43,10 @@ def run_scenarios(folder, ranks, names):
 
 
 class PairResults(dict):
-    """The results of two ranks, by scenario. Each group is launched on first use, as all would outlast one test."""
+    """The results of two ranks, by scenario.
+
+    Each group is launched on first use, because one launch of all scenarios can exceed a test's time limit.
+    """
 
     GROUPS = (
         ["costs"],
