@@ -4,7 +4,6 @@ import copy
 import logging
 import signal
 import subprocess
-import sys
 from functools import partial
 
 import pytest
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
+from torch_ranks import make_torchrun_command
 
 import anabranch
 from anabranch.errors import DataError, Interrupted
@@ -294,8 +294,7 @@ def test_update_equals_that_of_the_transformers_trainer(tmp_path, architecture):
 
 @pytest.mark.processes
 def test_real_processes_weight_by_labels():
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    completed = subprocess.run([*launcher, __file__], capture_output=True, text=True, timeout=300)
+    completed = subprocess.run([*make_torchrun_command(2), __file__], capture_output=True, text=True, timeout=300)
     assert completed.returncode == 0, completed.stderr
 
 

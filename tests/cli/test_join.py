@@ -6,11 +6,12 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 
 import pytest
 from site_threads import wait_until
+from torch_ranks import make_torchrun_command
+from warm_python import python
 
 from anabranch.cli.main import main
 from anabranch.training.run_directory import RunDirectory
@@ -21,14 +22,7 @@ class Launcher:
         self._folder, self._stack = folder, stack
 
     def start(self, name, *arguments, processes=1):
-        torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node"]
-        command = [
-            sys.executable,
-            *([*torchrun, str(processes)] if processes > 1 else []),
-            "-m",
-            "anabranch",
-            *arguments,
-        ]
+        command = [*(make_torchrun_command(processes) if processes > 1 else [python()]), "-m", "anabranch", *arguments]
         with (self._folder / f"{name}.log").open("a") as log:
             environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
             process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self._folder, env=environment)

@@ -332,6 +332,7 @@ def main(folder, names):
         return
     torch.cuda.set_device(RANK)
     dist.init_process_group("cpu:gloo,cuda:nccl")
+    gc.freeze()  # Each call of `spread` and of `gc.collect` would visit all of torch's objects.
     for name in names:
         (folder / f"{name}-{RANK}.json").write_text(json.dumps(globals()[name]()))
     dist.destroy_process_group()

@@ -220,7 +220,7 @@ def test_whole_runs_accept_the_forms(tmp_path):
     first, second = (anabranch.fit("mlp:64-8-10", "digits", strategy=each, **small) for each in (text, pair))
     assert first.test_error == second.test_error
     strategies = {"a": "diloco --every 4", "b": ("diloco", {"every": 4}), "c": text}
-    rows = anabranch.plan("1B", "h100", gpus=16, steps=100, workers=2, strategies=strategies, curves=False)
+    rows = anabranch.plan("20M", "h100", gpus=16, steps=100, workers=2, strategies=strategies, curves=False)
     assert rows["a"].total_seconds == rows["b"].total_seconds > 0
     command = ["train", "--strategy", text, "--model", "mlp:64-8-10", "--epochs", "1", "--workers", "3"]
     assert main([*command, "--out", str(tmp_path / "run")]) == 0

@@ -1,10 +1,18 @@
-"""A helper that runs programs on torch.distributed ranks, as `anabranch train --backend torch` does."""
+"""Helpers that run programs on torch.distributed ranks, with torchrun or as `anabranch train --backend torch` does."""
 
 import os
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+
+
+def make_torchrun_command(ranks: int) -> list[str]:
+    """Return a torchrun command whose ranks are the warm Python. Python's arguments follow it."""
+    from warm_python import python
+
+    local = ["--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(ranks)]
+    return [sys.executable, "-m", "torch.distributed.run", *local, "--no-python", python()]
 
 
 def run_torch(

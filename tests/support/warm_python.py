@@ -153,12 +153,14 @@ def run(argv: list[str], folder: str, environment: dict[str, str]) -> None:
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
+    if environment.get("PYTHONUNBUFFERED"):
+        sys.stdout.reconfigure(line_buffering=True)
     np.random.seed()
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS", len(os.sched_getaffinity(0)))))
     sys.executable = environment.get(PYTHON_ENV_VAR, sys.executable)  # for ranks that the program starts
     is_module = argv[0] == "-m"
     sys.argv = argv[is_module:]
-    added = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path and path not in sys.path]
+    added = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path and path not in sys.path[1:]]
     sys.path[:1] = [folder if is_module else str(Path(argv[0]).resolve().parent), *added]
     if is_module:
         runpy.run_module(argv[1], run_name="__main__", alter_sys=True)

@@ -85,9 +85,11 @@ typedef struct { char path[128]; } Id;
 typedef struct { atomic_long arrived, full[DEVICES][DEVICES]; int devices[DEVICES]; char rows[DEVICES][ROW], mail[DEVICES][DEVICES][ROW]; } Shared;
 typedef struct { Shared *shared; int rank, size; long rounds; } Comm;
 static const int SIZES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
+// A rank that keeps waking up takes the core from the one that it waits for.
+static void back_off(int tries) { usleep(tries < 20 ? 50 * tries : 1000); }
 static void barrier(Comm *c) {
   c->shared->arrived++, c->rounds++;
-  while (c->shared->arrived < c->rounds * c->size) usleep(50);
+  for (int tries = 1; c->shared->arrived < c->rounds * c->size; tries++) back_off(tries);
 }
 int ncclGetUniqueId(Id *id) { strcpy(id->path, "/dev/shm/hostcuda-XXXXXX"); close(mkstemp(id->path)); return 0; }
 int ncclCommInitRankConfig(Comm **out, int size, Id id, int rank) {
@@ -176,7 +178,7 @@ static int pass(char *x, size_t bytes, int from, int to, Comm *c) {
   char *box = c->shared->mail[from][to];
   int sends = c->rank == from;
   for (size_t at = 0, n; (n = least(ROW, bytes - at)); at += n) {
-    while (*full == sends) usleep(50);
+    for (int tries = 1; *full == sends; tries++) back_off(tries);
     memcpy(sends ? box : x + at, sends ? x + at : box, n), *full = sends;
   }
   return 0;

@@ -180,8 +180,9 @@ class NoSyncHook:
             self._disable_sync(part)
             self._disable_replicate(part)
         if "torch._dynamo" in sys.modules and next(module.parameters(), None) is not None:
-            # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
-            for wrapper in [x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)]:
+            # Code that was compiled earlier does not call new hooks, so look for a wrapper now. The class has an
+            # abstract base, which would make `issubclass` take twice as long.
+            for wrapper in [x for x in gc.get_objects() if DistributedDataParallel in type(x).__mro__]:
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):
                     self._disable_sync(wrapper)
 
