@@ -79,6 +79,14 @@ def test_independent_rows_get_no_warning_and_each_class_its_share(tmp_path):
         assert data.test.labels.bincount().tolist() == [2, 38]
 
 
+@pytest.mark.parametrize("is_regression", [False, True])
+def test_rounded_measurement_in_a_table_sorted_by_its_target_is_no_identifier(is_regression, tmp_path):
+    rng = np.random.default_rng(0)
+    y = np.sort(rng.normal(size=1500)) if is_regression else np.repeat([*"abc"], 500)
+    frame = pd.DataFrame({"length": rng.integers(180, 220, 1500), "mass": rng.normal(size=1500), "y": y})
+    assert "too good" not in load(frame, tmp_path / "t.csv")[1]
+
+
 def test_row_numbers_of_a_table_sorted_by_class_are_dropped(tmp_path):
     frame = pd.DataFrame({"n": range(90), "a": np.random.default_rng(0).normal(size=90), "y": np.repeat([*"abc"], 30)})
     data, notices = load(frame, tmp_path / "t.csv")

@@ -27,7 +27,8 @@ def is_related(values: Array, labels: Array, *, is_regression: bool) -> bool:
 
 def identifies_groups(values: Array, labels: Array, *, is_regression: bool) -> bool:
     """Return whether rows with equal `values` have nearly equal `labels`, and rows with neighboring ones do not."""
-    order = np.argsort(values, kind="stable")
+    # Ties are shuffled. In a file that is sorted by its labels, they would look alike in any column.
+    order = np.lexsort((np.random.default_rng(0).permutation(len(values)), values))
     gaps, is_same = (
         _measure_gaps(labels[order][1:], labels[order][:-1], is_regression=is_regression),
         np.diff(values[order]) == 0,
