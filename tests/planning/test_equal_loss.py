@@ -94,6 +94,13 @@ def test_search_leads_with_the_strategy_that_reaches_equal_loss_first(bandwidth,
         assert plan[name].total_seconds
 
 
+def test_plan_states_the_uncertainty_of_the_loss_and_a_default_codec():
+    text = " ".join(str(make_plan("streaming-diloco --every 30,diloco --every 30 --compress bf16")).split())
+    assert "its loss is -0.4% to +0.6% against data parallelism" in text
+    assert "streaming-diloco --every 30 compresses its messages with fp4" in text
+    assert text.count("compresses its messages") == 1
+
+
 def test_search_names_a_faster_strategy_whose_loss_is_unknown():
     text = " ".join(str(make_plan(None, model="20B", gpus=32, tokens="400B")).split())
     assert "but its loss is unknown" in text
@@ -116,6 +123,8 @@ def test_comparison_gives_the_strategies_their_periods_and_their_steps(compared)
         factor = standing.steps_to_target and standing.steps_to_target / standings["allreduce"].steps_to_target
         assert row.equal_loss_seconds == (factor and pytest.approx(factor * row.total_seconds))
     assert plan["averaging"].equal_loss_seconds
+    own, other = (standings[name].test_error for name in ("averaging", "allreduce"))
+    assert f"ended at a test error of {own:.2%} against {other:.2%}" in " ".join(plan.notes)
     named = make_plan("diloco", comparison=compared)
     assert named.rows[0].step_seconds == plan["diloco"].step_seconds
     assert f"--every {standings['diloco'].period} " in named.rows[0].commands[1]
@@ -135,6 +144,9 @@ def test_comparisons_of_earlier_releases_can_be_used(name):
 
 def test_missing_or_damaged_comparison_is_explained(compared, tmp_path):
     with pytest.raises(AnabranchError, match="directory of a finished comparison"):
+        make_plan(None, comparison=tmp_path)
+    shutil.copy(compared.folder / "terms.json", tmp_path)
+    with pytest.raises(AnabranchError, match=r"has not finished.*continues it"):
         make_plan(None, comparison=tmp_path)
     path = Path(shutil.copy(compared.folder / "comparison.json", tmp_path))
     path.write_text(json.dumps(json.loads(path.read_text()) | {"results": {}}))

@@ -23,12 +23,14 @@ class ComparedStrategy:
         period: Its steps between two synchronizations, if they were recorded.
         learning_rate: Its tuned learning rate.
         cost: Its steps to the target, relative to data parallelism.
+        outcome: Its final score beside that of data parallelism in words, or "" if a run has none.
     """
 
     text: str
     period: int | None
     learning_rate: float | None
     cost: LossCost
+    outcome: str
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,11 @@ def read_measured_steps(comparison: Any) -> MeasuredSteps:
     """Read a comparison, given its directory or the result of `anabranch.compare`."""
     folder = getattr(comparison, "folder", comparison)
     if not (isinstance(folder, str | os.PathLike) and (path := Path(folder, "comparison.json")).is_file()):
+        if isinstance(folder, str | os.PathLike) and Path(folder, "terms.json").is_file():
+            raise UsageError(
+                f"The comparison in {folder} has not finished. Wait for it, or run its `anabranch compare` command "
+                "again with this directory as --out, which continues it."
+            )
         raise UsageError(
             f"{flag('comparison')} needs the directory of a finished comparison, with its comparison.json, but got "
             f"{str(folder)!r}. Run `anabranch compare` with --out, and without --timing-only."
@@ -81,10 +88,19 @@ def _convert(content: Mapping[str, Any], key: str) -> MeasuredSteps:
         if math.inf in run_lengths:
             cost = LossCost(gap="the target of the comparison was missed")
         text = " ".join([candidate["strategy"], *map(quote_argument, candidate["options"])])
-        strategies.append(ComparedStrategy(text, result.get("period"), result.get("learning_rate"), cost))
+        outcome = _describe_outcome(key, result, results[reference])
+        strategies.append(ComparedStrategy(text, result.get("period"), result.get("learning_rate"), cost, outcome))
     options = list(terms["options"])
     model = options[options.index("--model") + 1] if "--model" in options else ""
     return MeasuredSteps(tuple(strategies), int(candidates[-1]["workers"]), model, reference)
+
+
+def _describe_outcome(key: str, result: Mapping[str, Any], reference: Mapping[str, Any]) -> str:
+    own, other = ([run["final"] for run in each["runs"]] for each in (result, reference))
+    if None in own + other:
+        return ""
+    style = ".2%" if key == "error" else ".4g"
+    return f"a test {key} of {fmean(own):{style}} against {fmean(other):{style}}"
 
 
 def _count_to_target(run: Mapping[str, Any], key: str, target: float) -> float:

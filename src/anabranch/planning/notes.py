@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS
 from anabranch.planning.candidates import SGD
 from anabranch.planning.commands import COORDINATOR, DATA, MODEL, Job
@@ -61,7 +62,7 @@ def describe_assumptions(topology: Topology, *, has_half_gradients: bool) -> Ite
 
 
 def describe_strategy(label: str, strategy: Strategy, steps: int) -> Iterator[str]:
-    """Yield the period of a strategy unless its label has it, and what is assumed about it."""
+    """Yield the period and the codec of a strategy unless its label has them, and what is assumed about it."""
     capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
     if capabilities.exchange.content and "local_after" in flags:
         yield f"{label} is planned in its second phase, local SGD. Its first phase costs as much as allreduce."
@@ -69,6 +70,8 @@ def describe_strategy(label: str, strategy: Strategy, steps: int) -> Iterator[st
         yield f"{label} needs the hardware of one more worker for each parameter server, which is not counted."
     if rule_of(strategy) is SGD:
         yield f"{label} does not support AdamW with these options, but is priced like the others."
+    if (codec := capabilities.exchange.codec) != NONE and "compress" in flags and "compress" not in label:
+        yield f"{label} compresses its messages with {codec} (--compress)."
     every = None if "push_every" in flags else capabilities.exchange.round_length  # the notes are about --every
     if isinstance(every, int) and 1 < every <= steps and "every" not in label:
         yield f"{label} synchronizes every {every:,} steps (--every)."

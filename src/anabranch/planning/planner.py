@@ -39,6 +39,7 @@ class Outcome(NamedTuple):
     loss_gap: str = ""
     command_gap: str = ""
     is_measured: bool = False
+    measured_score: str = ""
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ class Planner:
         if self.profile.sequence_length and (warning := describe_large_batch(tokens, tokens * job.steps)):
             yield warning
         for gap, names in _group(outcomes, "loss_gap").items():
-            remedy = "Measure it with `compare`, and pass --comparison."
+            remedy = "Measure the steps to equal loss with `compare`, and pass --comparison."
             yield f"The loss of {names} is not predicted, because {gap}. {remedy * (not self.measured)}".rstrip()
         if any(outcome.row.loss_penalty for outcome in outcomes):
             yield (
@@ -94,7 +95,14 @@ class Planner:
             yield (
                 f"For {names}, the steps to equal loss are those that `compare` measured against "
                 f"{self.measured.reference}, on {format_count(self.measured.workers, 'worker')}. The range is over its "
-                "seeds. Another model, batch or number of workers may need other steps."
+                "seeds, and leaves out that steps are rounded up to an evaluation. Another model, batch or number of "
+                "workers may need other steps."
+            )
+        if self.measured and (scores := _group(outcomes, "measured_score")):
+            endings = "; ".join(f"{names} ended at {score}" for score, names in scores.items())
+            yield (
+                f"On {self.measured.model or 'the compared model'}, {endings}. A short run does not tell the loss "
+                "penalty of this job. Plan without --comparison for that of published runs."
             )
         for outcome in outcomes:
             if outcome.simulator:
@@ -151,7 +159,8 @@ class Planner:
             row = replace(row, commands=job.make_commands(parsed, strategy, layout, rate))
         except UsageError as error:
             gap = str(error)
-        return Outcome(row, simulator, cost.gap, gap, is_measured and not cost.gap)
+        score = compared.outcome if compared and is_measured else ""
+        return Outcome(row, simulator, cost.gap, gap, is_measured and not cost.gap, score)
 
     def _choose_step(self, strategy: Strategy, buffers: float) -> StepEstimate:
         """Return the step of a worker that has room for `buffers` bytes per device, and suits the strategy's link."""

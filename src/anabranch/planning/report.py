@@ -33,7 +33,8 @@ def build_plan_page(folder: Path) -> Page:
     plan = Plan.load(folder)
     try:
         headline = table.describe_best(plan).removesuffix(".")
-        lede = f"{'. '.join(table.describe_setting(plan))}. {table.describe_alternative(plan)}".rstrip()
+        setting = f"{'. '.join(table.describe_setting(plan))}."
+        lede = " ".join(filter(None, (setting, table.describe_penalty(plan), table.describe_alternative(plan))))
         sections = (
             _build_table_section(plan),
             _build_bandwidth_section(plan),

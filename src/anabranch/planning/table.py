@@ -1,6 +1,7 @@
 """The text of a plan: its setting, table and notes. `print(plan)`, `anabranch plan` and the HTML report share it."""
 
 from anabranch.planning.figures import PlanFigures, PlanRow, rank_row
+from anabranch.planning.loss import MARGIN
 from anabranch.planning.scripts import name_commands, wrap_command
 from anabranch.utils.formatting import (
     COLUMNS,
@@ -33,7 +34,8 @@ def format_plan(plan: PlanFigures) -> str:
     """Return the setting, conclusion, tables, notes and commands of `plan`, in lines of 80 characters."""
     setting = [line for sentence in describe_setting(plan) for line in wrap_lines(sentence, COLUMNS)]
     notes = [line for note in list_notes(plan) for line in wrap_lines(note, COLUMNS, "- ")]
-    conclusion = wrap_lines(f"{describe_best(plan)} {describe_alternative(plan)}", COLUMNS, rest="")
+    sentences = filter(None, (describe_best(plan), describe_penalty(plan), describe_alternative(plan)))
+    conclusion = [line for sentence in sentences for line in wrap_lines(sentence, COLUMNS, rest="")]
     table = format_table(make_headers(plan), [make_cells(plan, row) for row in plan.rows], width=COLUMNS)
     headers, cells = make_loss_table(plan)
     losses = format_table(headers, cells, width=COLUMNS) if cells else []
@@ -143,6 +145,13 @@ def describe_best(plan: PlanFigures) -> str:
     return f"{row.strategy} finishes the steps{first} in {format_long_duration(row.total_seconds)}{speedup}."
 
 
+def describe_penalty(plan: PlanFigures) -> str:
+    """Return a sentence on the predicted loss of the strategy of `find_best`, with its uncertainty, or ""."""
+    if (best := find_best(plan)) is None or not (penalty := best.loss_penalty):
+        return ""
+    return f"At equal steps, its loss is {penalty - MARGIN:+.1%} to {penalty + MARGIN:+.1%} against data parallelism."
+
+
 def describe_alternative(plan: PlanFigures) -> str:
     """Return a sentence on a faster strategy of unknown loss, or on plain allreduce if it is nearly as good, or ""."""
     if (best := find_best(plan)) is None:
@@ -174,11 +183,11 @@ def list_notes(plan: PlanFigures) -> list[str]:
             )
     utilization = (
         f"Utilization (util.) is the step time of a worker alone, {format_duration(plan.compute_seconds)}, divided by "
-        "the step time with the strategy. The speed-up is over one worker with the same budget. Traffic is the total "
+        "the step time with the strategy. A speed-up is over one worker with the same budget. Traffic is the total "
         "of the whole run. Equal loss is that of data parallelism after the budget."
     )
     if plan.device_memory:
-        utilization += f" A {get_device_kind(plan)} has {format_capacity(plan.device_memory)}."
+        notes.append(f"A {get_device_kind(plan)} has {format_capacity(plan.device_memory)}.")
     return [*notes, utilization, *plan.notes, UNKNOWN_CPU_ERROR if plan.device == "CPU" else EXPECTED_ERROR]
 
 
