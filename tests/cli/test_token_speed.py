@@ -132,6 +132,7 @@ def test_train_shows_tokens_in_progress_lines_summary_tensorboard_and_report(tex
     lines = capsys.readouterr().out.splitlines()
     progress = [line for line in lines if line.startswith("training: step ")]
     assert len(progress) == 6 + 2
+    assert ["mean loss" in line for line in progress] == [False, False, False, True] * 2
     assert all(len(line) <= 80 and ("tokens/s" in line or "tok/s" in line) for line in progress)
     assert any(line.startswith("MFU ") and "measured matmul rate" in line for line in lines)
     events = EventAccumulator(str(out / "tensorboard")).Reload()

@@ -64,9 +64,10 @@ def main(arguments: Sequence[str]) -> int:
         notice("Connections are neither authenticated nor encrypted. Use a private network or a VPN.")
     board = Board(Coordinator(local, port))
     _watch(board, stopped)
+    has_sites = bool(board.job and board.job.members)
     board.close()
     del store
-    _print("Stopped. Running sites wait until a coordinator is back at this address.")
+    _print("Stopped." + " Running sites wait until a coordinator is back at this address." * has_sites)
     return 0
 
 

@@ -87,6 +87,16 @@ class Exchange:
         """The number of steps after which all messages repeat. A round that is not given in steps counts as 1."""
         return math.lcm(self.round_length if isinstance(self.round_length, int) else 1, *self.other_intervals)
 
+    def describe_short_run(self, steps: int) -> str:
+        """Return a warning if a run of `steps` steps ends within its first round of local steps, and otherwise ""."""
+        length = self.round_length
+        if self.content != "weights" or self.synchronous_epochs != 0 or not isinstance(length, int):
+            return ""
+        return (
+            f"The workers synchronize only once, at the end, because training ends at step {steps:,} of a round of "
+            f"{length:,}. Lower {flag('every')}, or train for longer."
+        ) * (0 < steps < length)
+
     def with_codec(self, codec: str) -> "Exchange":
         """Return this exchange with its messages compressed by `codec`.
 

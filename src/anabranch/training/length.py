@@ -56,7 +56,7 @@ def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> 
             f"Training ends after {format_count(stopping.limit, 'epoch')} ({format_count(stopping.steps, 'step')}), "
             f"before {flag('max_steps', stopping.max_steps)}. Remove {flag('epochs')} to train for all steps."
         )
-    if stopping.limit > 1 or config.parallel.workers == 1:
+    if stopping.limit > 1 or (config.parallel.workers == 1 and not config.parallel.join):
         return
     exchange = exchange_of(strategy)
     if exchange.synchronous_epochs != 0:
@@ -69,3 +69,5 @@ def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> 
             "The workers synchronize only once, at the end, because training ends within its first epoch. "
             f"Pass {flag('every', 16)} to synchronize every 16 steps."
         )
+    elif warning := exchange.describe_short_run(stopping.steps):
+        notice(warning)

@@ -176,7 +176,8 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         wrap_lines(f"MFU {summary['mfu']:.1%} of {format_mfu_peak(summary)}", COLUMNS) if summary.get("mfu") else []
     )
     if is_detailed:
-        lines += [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
+        speeds = [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
+        lines += speeds if verbose or len(speeds) > 1 else []  # A single line would repeat the total.
     lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]
     lines += [line for task in summary["tasks"] for line in _format_traffic(task)]
     lines += [

@@ -142,7 +142,7 @@ class Membership:
         self._hindered_at, self._members = None, list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
         if not self._has_entered:
             self._has_entered = True
-            self._say(f"{self.name} is in the job at round {job.position.round:,}, with {self._describe_others()}.")
+            self._say(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
 
     def start_round(self, proposal: Proposal) -> Round:
         """Start a round in the background. Not collective."""
@@ -171,11 +171,11 @@ class Membership:
         dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
         contributors = [get_name(member) for member, weight in last.weights.items() if weight]
         for name in sorted(set(members) - set(self._members)):
-            self._say(f"{name} has joined.")
+            self._say(f"Site {name} has joined.")
         for name, reason in dropped.items() if self.settings.lane == 0 else ():
             notice(
                 escape_unprintable(
-                    f"From step {last.step:,}, training continues without the site {name}, because {reason}."
+                    f"The round at step {last.step:,} has no update from the site {name}, because {reason}."
                 )
             )
         self._members = members
@@ -200,7 +200,7 @@ class Membership:
         finally:
             ended.set()
         for site in future.result():
-            self._say(f"{get_name(site)} has joined.")
+            self._say(f"Site {get_name(site)} has joined.")
             self._members = list(dict.fromkeys([*self._members, get_name(site)]))
         self.waited += time.monotonic() - began
 
@@ -266,7 +266,7 @@ class Membership:
         self.lane.position, self._has_entered, self._hindered_at = job.position, True, None
         self._members = [get_name(member) for member in job.ready]
         donor = get_name(job.members[0])
-        text = f"{self.name} has joined at step {received.steps:,}, with the state of {donor}."
+        text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {donor}."
         if was_member and self.settings.lane == 0:
             notice(escape_unprintable(f"A round continued without this site. {text}"))
         else:

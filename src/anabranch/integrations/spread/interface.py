@@ -362,13 +362,15 @@ class Spread:
         """
         if self._finished:
             return
-        setup = self._setup
+        setup, is_first_of_several = self._setup, self.rank == 0 and self.size > 1
         with self._guard(), self._undo:
             self._restore_local()
             loaded = [runner.finish() for runner in self._runners]
             share_state(setup.comm, self._state)
             parameters = dict(setup.module.named_parameters())
             check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
+        if is_first_of_several and (warning := capabilities_of(self.strategy).exchange.describe_short_run(self.steps)):
+            notice(warning)
 
     @contextmanager
     def synchronized(self) -> Iterator[None]:

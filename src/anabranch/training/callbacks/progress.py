@@ -198,7 +198,7 @@ class PlainDisplay(Display):
         self._task, self._began = task, time.monotonic()
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
         # An epoch of a language model may take days. Its line says more than a step's, so it has the priority.
-        self._next_step = self._next + self.pause
+        self._next_step, self._has_step_lines = self._next + self.pause, False
 
     def on_step(self, task: str, step: Step) -> None:
         if not (self.tokens and self.tokens.workers):
@@ -206,7 +206,7 @@ class PlainDisplay(Display):
         rate, now = self._rate.update_step(step, self.tokens.workers), time.monotonic()
         if now < self._next_step:
             return
-        self._next_step = now + self.pause
+        self._next_step, self._has_step_lines = now + self.pause, True
         done, limit = step.index + 1, self._task.max_steps or self._task.max_epochs * self._task.steps_per_epoch
         left = (now - self._began) / max(1, done - _count_completed_steps(self._task)) * (limit - done)
         status = f"{task}: step {done:,}/{limit:,}, loss {step.loss:.4g}"
@@ -227,9 +227,9 @@ class PlainDisplay(Display):
         )
         left = (now - self._began) / max(1, position - start) * (limit - position)
         ending = "done" if epoch.last else f"{left:.0f} s left"
-        status = (
-            f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {epoch.quantity} {epoch.error:.4g}"
-        )
+        # Among the losses of single steps, an unmarked mean would look like a spike.
+        quantity = f"mean {epoch.quantity}" if self._has_step_lines else epoch.quantity
+        status = f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {quantity} {epoch.error:.4g}"
         scores = [f"{name} {value}" for name, value in _format_scores(epoch)]
         if scores:
             status += f", {self.split} {scores.pop(0)}"
