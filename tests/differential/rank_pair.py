@@ -91,7 +91,7 @@ def serve(rank: int, size: int, store: Path) -> None:
 
     dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=size)
     warnings.simplefilter("error")  # the filters of pyproject.toml
-    warnings.filterwarnings("ignore", ".*(would train equally well|no better than guessing)", UserWarning)
+    warnings.filterwarnings("ignore", ".*(would train equally well|no better than guessing|of a round of)", UserWarning)
     connection = Connection(os.dup(0))
     while True:
         try:

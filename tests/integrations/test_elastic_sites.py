@@ -95,7 +95,7 @@ def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch)
 @pytest.mark.parametrize(("sites", "every", "notices"), [(2, None, 1), (2, 5, 0), (1, None, 0)])
 def test_loop_that_ends_within_its_first_round_gets_a_notice(sites, every, notices, coordinator, recwarn):
     finish(*(start(train, coordinator, site, steps=5, every=every, min_replicas=sites) for site in range(sites)))
-    assert sum("synchronize only once" in str(warning.message) for warning in recwarn) == notices
+    assert sum("step 5 of a round of 500. Set every to" in str(warning.message) for warning in recwarn) == notices
 
 
 def test_sites_are_weighted_by_their_examples(coordinator):

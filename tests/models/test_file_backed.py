@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import transformers
 from torch import nn
 
 from anabranch.models.file_backed import allocating_in_files
@@ -58,7 +57,10 @@ def test_weights_are_in_files_and_have_their_usual_values(build, tmp_path):
     assert len(list(Path("/proc/self/fd").iterdir())) <= descriptors, model
 
 
+@pytest.mark.slow
 def test_pretrained_weights_that_transformers_converts_are_in_files(tmp_path):
+    import transformers
+
     sizes = {"vocab_size": 1100, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 1}
     config = transformers.MixtralConfig(**sizes, num_attention_heads=2, num_key_value_heads=2, num_local_experts=4)
     transformers.MixtralForCausalLM(config).bfloat16().save_pretrained(name := str(tmp_path / "experts"))

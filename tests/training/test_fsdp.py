@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import transformers
 from fsdp_ranks import list_cases
 from tokenizers import Tokenizer, models
 from torch_ranks import run_torch
@@ -29,6 +28,8 @@ ERRORS = {
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
+    import transformers
+
     folder = tmp_path_factory.mktemp("fsdp")
     text = "a stream leaves the river and joins it again. " * 40
     (folder / "book.txt").write_text(text)

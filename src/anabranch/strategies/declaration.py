@@ -94,7 +94,7 @@ class Exchange:
             return ""
         return (
             f"The workers synchronize only once, at the end, because training ends at step {steps:,} of a round of "
-            f"{length:,}. Lower {flag('every')}, or train for longer."
+            f"{length:,}. Set {flag('every')} to fewer steps, or train for longer."
         ) * (0 < steps < length)
 
     def with_codec(self, codec: str) -> "Exchange":

@@ -56,12 +56,14 @@ def draw_table(seed, *, has_signal):
     return frame[rng.permutation(frame.columns)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(32))
 def test_a_signal_survives_any_column_name_row_order_and_duplicates(seed, tmp_path):
     data, notices = load(draw_table(seed, has_signal=True), tmp_path / "t.csv", seed=seed)
     assert score_memorizer(data) > 0.6, notices
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(32))
 def test_noise_does_not_score_far_above_chance_without_a_warning(seed, tmp_path):
     data, notices = load(draw_table(seed, has_signal=False), tmp_path / "t.csv", seed=seed)

@@ -370,7 +370,8 @@ class Spread:
             parameters = dict(setup.module.named_parameters())
             check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
         if is_first_of_several and (warning := capabilities_of(self.strategy).exchange.describe_short_run(self.steps)):
-            notice(warning)
+            with using_python_option_names():
+                notice(warning)
 
     @contextmanager
     def synchronized(self) -> Iterator[None]:
