@@ -42,6 +42,7 @@ def test_commands_carry_the_batch_the_steps_and_the_layout(gpus, batch):
     options = read_options(sites[0])
     assert 2 * int(options["--batch-size"]) * int(options["--accumulate"]) == batch
     assert (options["--max-steps"], options["--dtype"], options["--data"]) == ("1000", "bf16-mixed", "tokens")
+    assert options["--checkpoint-seconds"] == "300"
     assert int(options.get("--model-parallel", 1)) == gpus // 2
     assert (
         anabranch.plan(options["--model"], "h100", gpus=8, steps=1, curves=False, strategies="allreduce").parameters
