@@ -94,6 +94,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     assert "between sites sent" in launcher.read("a")
     launcher.await_text("coordinator", "finished at step")
     assert main(["report", str(tmp_path / "b")]) == 0
+    assert "This run is one of 2 sites" in folders["b"].report.read_text()
     assert "This site received the state of a" in folders["b"].report.read_text()
     assert json.loads(folders["b"].summary.read_text())["tasks"][0]["link"]["waiting"] > 0
 
@@ -112,6 +113,7 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
     assert b.wait(200) == 0, launcher.read("b")
     assert a.wait(60) == 0, launcher.read("a")
+    assert re.search(r"one of 2 sites; all took part in 3\d of its 40 rounds", launcher.read("a"))
     assert len({folder.read_summary()["weights_sha256"] for folder in folders.values()}) == 1
 
 

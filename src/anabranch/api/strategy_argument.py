@@ -108,9 +108,9 @@ def _parse_training_options(strategy: ParsedStrategy) -> dict[str, Any]:
     if not strategy.others:
         return {}
     text, named = strategy.label, ["--strategy", strategy.name] if strategy.user_strategy is None else []
-    own = [word for item in to_run_options(strategy).items() for word in to_option_arguments(*item) if named]
+    words = [word for item in to_run_options(strategy).items() for word in to_option_arguments(*item) if named]
     try:
-        parsed = parse([*named, *own, *strategy.others], "anabranch train", "", Arguments, takes_data=False)
+        parsed = parse([*named, *words, *strategy.others], "anabranch train", "", Arguments, takes_data=False)
     except ArgumentError as error:
         raise UsageError(f"Cannot parse the strategy '{text}'. {error.marked}") from None
     values = dict(parsed.parallel.custom_options or ())

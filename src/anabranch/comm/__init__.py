@@ -55,8 +55,8 @@ export_lazily(
     __name__,
     {
         "comm.base": "Communicator Feature Json Op Window",
-        "comm.costs": "Account CollectiveCost Costs Fate Ledger Links Price RankDied ScheduledFailure Span Transfer "
-        "ZeroCosts",
+        "comm.costs": "Account CollectiveCost Costs Ledger Links Price RankDied ScheduledFailure Span Transfer "
+        "ZeroCosts Fate",  # The last is deprecated.
         "comm.mpi": "MpiCommunicator",
         "comm.simulated": "SimulatedCommunicator SimulatedWorld",
         "comm.wrappers": "Counting",

@@ -96,11 +96,11 @@ def _convert(content: Mapping[str, Any], key: str) -> MeasuredSteps:
 
 
 def _describe_outcome(key: str, result: Mapping[str, Any], reference: Mapping[str, Any]) -> str:
-    own, other = ([run["final"] for run in each["runs"]] for each in (result, reference))
-    if None in own + other:
+    scores, others = ([run["final"] for run in each["runs"]] for each in (result, reference))
+    if None in scores + others:
         return ""
     style = ".2%" if key == "error" else ".4g"
-    return f"a test {key} of {fmean(own):{style}} against {fmean(other):{style}}"
+    return f"a test {key} of {fmean(scores):{style}} against {fmean(others):{style}}"
 
 
 def _count_to_target(run: Mapping[str, Any], key: str, target: float) -> float:

@@ -93,4 +93,4 @@ __all__ = [
     "strategy",
 ]
 
-export_lazily(__name__, {})  # the submodules of earlier releases, such as `own_pace`
+export_lazily(__name__, {})  # the deprecated submodules, such as `own_pace`

@@ -202,7 +202,8 @@ def recover_checkpoints(directory: RunDirectory) -> None:
         with directory.lock():
             set_aside_damaged(directory.checkpoints)
     if not list_checkpoints(directory.checkpoints):
-        notice(f"The run in {directory.path} has no checkpoint, so training starts again from the beginning.")
+        unless = ", unless another site has the job's state" * directory.membership.is_file()
+        notice(f"The run in {directory.path} has no checkpoint, so training starts again from the beginning{unless}.")
 
 
 def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:

@@ -30,6 +30,7 @@ import tomli_w
 
 from anabranch.errors import CheckpointError, StorageError, UsageError, flag
 from anabranch.utils.files import make_folder, storage_error, write_json, write_text
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, try_lock
 from anabranch.utils.toml import read_tables
@@ -489,3 +490,12 @@ def read_toml(path: Path) -> dict[str, Any]:
 def unreadable_error(path: Path, remedy: str = _RESTORE) -> CheckpointError:
     """Return the error for a missing or damaged stored file. `remedy` is a sentence of advice."""
     return CheckpointError(f"Cannot read {path}. {remedy[:1].upper()}{remedy[1:]}")
+
+
+def describe_sites(membership: list[dict[str, Any]]) -> str:
+    """Summarize a site's membership log in a phrase, which is empty if it has no round with another site."""
+    rounds = [entry for entry in membership if entry["kind"] == "round"]
+    if (sites := len({name for entry in rounds for name in entry["members"]})) < 2:
+        return ""
+    complete = sum(len(entry["contributors"]) == sites for entry in rounds)
+    return f"one of {sites:,} sites; all took part in {complete:,} of its {format_count(len(rounds), 'round')}"

@@ -17,7 +17,7 @@ from anabranch.models.state import load_state_tensors, state_tensors
 from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config
-from anabranch.training.run_directory import RunDirectory
+from anabranch.training.run_directory import RunDirectory, describe_sites
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.formatting import (
     COLUMNS,
@@ -197,6 +197,8 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     finetuning_text = f", fine-tuned with {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
     if is_detailed:
         lines.append(f"{summary['strategy']}{every}{compressed}{finetuning_text}, {ranks_text}")
+    if sites := describe_sites(folder.read_membership()):
+        lines.append(sites)
     if likelihood := summary.get("likelihood"):
         lines += [
             *wrap_lines(likelihood["says"], COLUMNS),

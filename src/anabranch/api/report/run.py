@@ -15,7 +15,7 @@ from anabranch.api.report.sections import (
     build_time_section,
     get_length_unit,
 )
-from anabranch.training.run_directory import RunDirectory
+from anabranch.training.run_directory import RunDirectory, describe_sites
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import (
     format_amount,
@@ -267,10 +267,11 @@ def format_introduction(run: Run) -> str:
     duration = f" in {format_duration(summary['seconds'])}" if summary else ""
     model, data = run.config["model"]["model"], run.config["data"]["data"]
     data_note = f" Data: {summary['read']}." if summary and summary.get("read") else ""
+    sites = f" This run is {text}." if (text := describe_sites(run.membership)) else ""
     verb = "Trained" if summary else "Training"
     return (
         f"{verb} {model} on {data}{duration}, using {options['strategy']} on {workers}{with_servers} "
-        f"({BACKEND_LABELS.get(options['world'], options['world'])}){every}{compressed}.{data_note}"
+        f"({BACKEND_LABELS.get(options['world'], options['world'])}){every}{compressed}.{sites}{data_note}"
     )
 
 

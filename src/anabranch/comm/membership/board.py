@@ -177,7 +177,7 @@ class Board:
     def explain_failure(self, process: str) -> str:
         """Return why `process` counts as failed, or ""."""
         pulse = self.pulses.get(process, Pulse())
-        return "it ended" if pulse.has_exited else "it fell silent" if pulse.silence > self.timeout else ""
+        return "its process exited" if pulse.has_exited else "it fell silent" if pulse.silence > self.timeout else ""
 
     def _start(self, target: Callable[..., None], *arguments: object) -> None:
         thread = threading.Thread(target=target, args=arguments, daemon=True, name="anabranch store")
