@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 
 TARGET_UTILIZATION = 0.9
+MARGIN = 0.005
+"""The uncertainty of a loss penalty: the largest error of the law in `loss.py` on the rows to which it was fitted."""
 
 
 @dataclass(frozen=True)

@@ -13,14 +13,13 @@ import math
 from typing import NamedTuple
 
 from anabranch.comm.compression import NONE
+from anabranch.planning.figures import MARGIN
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, DiLoCo, Strategy, StreamingDiLoCo
 from anabranch.strategies.declaration import get_capabilities
 from anabranch.utils.formatting import format_large_count
 
 LAW = 0.00625, 0.232, 0.414, 0.00489
-MARGIN = 0.005
-"""The largest error of the law on the rows to which it was fitted."""
 PERIODS, CODECS = (30, 50, 100), (NONE, "bf16", "int8", "fp4")
 """Periods across the measured range, and the codecs that are at least as precise as the measured one."""
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.planning.candidates import check_plannable, create_strategy, match_compared
 from anabranch.planning.commands import Job
-from anabranch.planning.figures import PlanRow, rank_row
+from anabranch.planning.figures import MARGIN, PlanRow, rank_row
 from anabranch.planning.layout_search import choose_layout
-from anabranch.planning.loss import MARGIN, describe_large_batch, predict_loss_cost
+from anabranch.planning.loss import describe_large_batch, predict_loss_cost
 from anabranch.planning.measured_steps import MeasuredSteps
 from anabranch.planning.notes import describe_placeholders, describe_strategy
 from anabranch.planning.rounds import RoundSimulator

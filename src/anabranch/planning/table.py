@@ -1,7 +1,6 @@
 """The text of a plan: its setting, table and notes. `print(plan)`, `anabranch plan` and the HTML report share it."""
 
-from anabranch.planning.figures import PlanFigures, PlanRow, rank_row
-from anabranch.planning.loss import MARGIN
+from anabranch.planning.figures import MARGIN, PlanFigures, PlanRow, rank_row
 from anabranch.planning.scripts import name_commands, wrap_command
 from anabranch.utils.formatting import (
     COLUMNS,
