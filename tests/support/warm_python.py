@@ -16,6 +16,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+import threading
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -134,11 +135,15 @@ def supervise(connection: socket.socket) -> dict[str, Any]:
     for file in (0, 1, 2, *files):  # readers wait for EOF on these
         os.close(file)
     connection.sendall(f"{child}\n".encode())
-    with selectors.DefaultSelector() as selector:
-        selector.register(connection, selectors.EVENT_READ)
-        selector.register(os.pidfd_open(child), selectors.EVENT_READ)
-        if any(key.fileobj is connection for key, _ in selector.select()):
+    status = None
+
+    def kill_on_disconnect() -> None:
+        with suppress(OSError):
+            connection.recv(1)
+        if status is None:
             os.kill(child, signal.SIGKILL)
+
+    threading.Thread(target=kill_on_disconnect, daemon=True).start()  # conda's Python has no `os.pidfd_open`
     _, status = os.waitpid(child, 0)
     with suppress(OSError):
         connection.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
