@@ -21,6 +21,7 @@ from anabranch.strategies.declaration import declared_flags, get_capabilities
 from anabranch.strategies.parser import ParsedStrategy
 from anabranch.strategies.site_terms import describe_strategy
 from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.resolution import SITE_CHECKPOINT_SECONDS
 from anabranch.utils.option_names import to_standard_value
 
 DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
@@ -32,8 +33,6 @@ _RENDEZVOUS = f'"${{{FIRST_NODE}}}:29500"'
 _STANDALONE = "--standalone --local-addr 127.0.0.1"
 _DTYPES = {"bf16": "bf16-mixed", "fp32": "float32", "tf32": "tf32", "fp64": "float64"}
 _MAX_WARM_UP = 2000
-# A plan does not price checkpoints. Each one waits for the transfer in flight, and then holds up the other sites.
-_CHECKPOINT_SECONDS = 300
 
 
 @dataclass(frozen=True)
@@ -129,7 +128,7 @@ class Job:
             default = defaults.get("learning_rate", default) if defaults.get("optimizer") == "adamw" else default
         yield from ("--learning-rate", f"{learning_rate or default:.3g}", "--schedule", "cosine")
         yield from ("--warm-up-steps", min(self.steps // 20, _MAX_WARM_UP), "--clip-norm", 1)
-        yield from ("--checkpoint-seconds", _CHECKPOINT_SECONDS)
+        yield from ("--checkpoint-seconds", SITE_CHECKPOINT_SECONDS)  # rarely, since a plan does not price them
         yield from ("--device", "cuda") if self.topology.cluster.nodes.accelerator else ()
         yield from ("--parallelism", "fsdp", "--model-parallel", layout.data) if layout.data > 1 else ()
         yield from ("--recompute",) if layout.recomputation == "full" else ()

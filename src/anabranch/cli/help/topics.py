@@ -51,6 +51,7 @@ SPECIAL = {
     "model-parallel": ("Model parallelism", "model-parallel parallelism microbatches recompute cluster"),
     "parameter-server": ("Parameter server of asynchronous strategies", "server shards copies reassign"),
 }
+_OWN_DEFAULTS = "CNNs and language models have their own defaults: add --model to see them."
 _LANGUAGE = "max-steps eval-every warm-up-steps accumulate weight-decay decay"
 # An example of `--model`, what it means, and the model's options.
 MODELS = {
@@ -150,6 +151,8 @@ class Topics:
         layout = OVERVIEWS.get(self._command) or [(title, names, True) for title, names in GENERAL.values()]
         sections = [Section(title, self._select(names), is_brief=is_brief) for title, names, is_brief in layout]
         models = [name for value in find_values(arguments, "--model")[-1:] if (name := _find_model(value))]
+        if not models:
+            sections = [replace(x, note=_OWN_DEFAULTS) if x.title == GENERAL["training"][0] else x for x in sections]
         strategies = [*find_values(arguments, "--strategy")[-1:], *find_values(arguments, "--finetune-strategy")[-1:]]
         strategies += [entry for value in find_values(arguments, "--strategies")[-1:] for entry in value.split(",")]
         strategies = [name for entry in strategies for name in entry.split()[:1]]
@@ -162,7 +165,9 @@ class Topics:
             return self._list_all()
         if name in GENERAL | SPECIAL:
             title, names = (GENERAL | SPECIAL)[name]
-            return [Section(title, self._select(f"{names} {ADVANCED.get(name, '')}"))]
+            return [
+                Section(title, self._select(f"{names} {ADVANCED.get(name, '')}"), _OWN_DEFAULTS * (name == "training"))
+            ]
         if name in ("strategy", "strategies"):
             title = f"Strategies (for their options, run `anabranch {self._command} --help NAME`)"
             return [
@@ -206,7 +211,10 @@ class Topics:
         if name == "dbn":
             declared = {key for key, option in OPTION_DECLARATIONS.items() if "dbn" in option.needs}
             options = [x for x in self._options if x.path[-1] in declared or x.path[0] == "finetuning"] + options
-        defaults = ModelDescription.parse(example).training_defaults
+        model = ModelDescription.parse(example)
+        defaults = dict(model.training_defaults)
+        if model.max_default_batch:
+            defaults["batch_size"] = f"{model.max_default_batch} or less"
         flags = ", ".join(f"--{key.replace('_', '-')} {value}" for key, value in defaults.items())
         note = f"--model {example}: {meaning[0].lower()}{meaning[1:]}" + f" Its defaults are {flags}." * bool(flags)
         return Section(f"Model {name}", options, note)

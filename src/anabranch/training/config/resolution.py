@@ -19,8 +19,12 @@ from anabranch.training.config.defaults import (
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
+from anabranch.training.config.tables import ReplacedOptimizer
 from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.formatting import format_count
+
+SITE_CHECKPOINT_SECONDS = 300
+"""The default interval of a site. Each checkpoint waits for the transfer in flight, and so holds up the other sites."""
 
 
 def resolve_defaults(
@@ -53,6 +57,8 @@ def resolve_defaults(
         _, parts = parse_site_part(site) or (0, 1)
         workers = parts if parts > 1 else config.parallel.min_replicas or 1
         examples = examples * workers // parts
+        if isinstance(config.run.checkpoint_seconds, DefaultFloat):
+            config = config.with_options(checkpoint_seconds=float(SITE_CHECKPOINT_SECONDS))
     common_arguments = config.capabilities(), workers, examples
     if layerwise:
         units = config.model.units
@@ -160,6 +166,9 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
         if name not in user_options
     }
     summary = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
+    optimizer = resolved.training.optimizer
+    if "lr" in chosen and optimizer != "sgd" and not isinstance(optimizer, ReplacedOptimizer):
+        summary = f"{optimizer}, {summary}"
     strategy = resolved.parallel.strategy
     if resolved.parallel.site is not None:
         return summary and f"hyperparameters for {strategy} across sites: {summary}"

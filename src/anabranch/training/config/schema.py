@@ -188,12 +188,11 @@ class TrainingOptions:
     --patience, --keep best and --stop convergence then count evaluations."""
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Number of examples in a minibatch, per worker.
-    Default: 100, or less for small datasets.
-    Those get 1/64 of each worker's examples.
+    Default: 100, or less for language models and small datasets.
+    Small datasets get 1/64 of each worker's examples.
     The minimum is 20 in total per synchronous step, or 5 for a worker that takes local steps."""
     optimizer: RuleName = option("sgd", needs=["optimizer"])
-    """Optimizer, as in torch.optim. adamw uses --weight-decay.
-    Convolutional networks have their own default optimizer, learning rate and schedule."""
+    """Optimizer, as in torch.optim. adamw uses --weight-decay."""
     learning_rate: float = option(DefaultFloat(0.1), needs=["optimizer"])
     """Initial learning rate. Default: chosen by --defaults. Alias: --lr."""
     steps: Annotated[DefaultsMode, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
@@ -376,8 +375,8 @@ class RunOptions:
     )
     """Log the options and per-epoch metrics to Weights & Biases or MLflow.
     Configure the service with its own environment variables."""
-    checkpoint_seconds: float = option(10.0, least=0, resumable=True)
-    """Seconds between checkpoints.
+    checkpoint_seconds: float = option(DefaultFloat(10.0), least=0, resumable=True)
+    """Seconds between checkpoints. Default: 10, or 300 with --join.
     Synchronous strategies also write checkpoints within an epoch, other strategies only at the end of one."""
     tensorboard: bool = option(False, resumable=True)
     """Also write TensorBoard event files to the run directory."""
