@@ -2,8 +2,10 @@
 
 import json
 import math
+from importlib.metadata import distributions
 
 from markdown_pages import read
+from packaging.specifiers import SpecifierSet
 from running import Ran
 from shown_output import assert_shown, pair_outputs
 
@@ -34,3 +36,17 @@ def test_commands_of_the_plan_train_one_model_on_two_sites(ran: Ran) -> None:
     first, second = (ran.folder / f"runs/diloco-every-10-site-{site}" for site in range(2))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
     assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)
+
+
+def test_plan_ends_with_its_answer_on_the_last_screen(ran: Ran) -> None:
+    output = ran.command_results("anabranch", "plan")[-1].output
+    assert "reaches equal loss first" in " ".join(output.splitlines()[-12:])
+    assert "list them in --strategies." in " ".join(output.split())
+
+
+def test_pinned_packages_install_on_the_oldest_python_that_the_readme_names() -> None:
+    assert "With Python 3.11 or newer" in read(PAGE)
+    pins = set(read("constraints.txt").splitlines())
+    pinned = [each.metadata for each in distributions() if f"{each.name}=={each.version}" in pins]
+    assert pinned
+    assert [each["Name"] for each in pinned if "3.11.0" not in SpecifierSet(each.get("Requires-Python", ""))] == []

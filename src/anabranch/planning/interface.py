@@ -177,6 +177,8 @@ def plan(
     notes += [*(describe_replaced_gpu(hardware) if gpu else ()), *describe_connections(job)]
     if hardware.nodes.sites > 1 and not described.network.between_sites and None in (bandwidth, latency):
         notes.append(f"{hardware.name} has no link between sites, so its defaults are those of h100-sites.")
+    if topology.workers > 1 and any(len(group) > 1 for group in groups):
+        notes.append("A row has the best period that was tried. To see others, list them in --strategies.")
     notes += describe_assumptions(topology, has_half_gradients=is_half)
     return Plan(
         model=profile.name,

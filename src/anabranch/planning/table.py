@@ -6,7 +6,6 @@ from anabranch.utils.formatting import (
     COLUMNS,
     format_bit_rate,
     format_bytes,
-    format_count,
     format_duration,
     format_large_count,
     format_three_digits,
@@ -30,7 +29,7 @@ _HOUR, _DAY, _YEAR = 3600, 86400, 365.25 * 86400
 
 
 def format_plan(plan: PlanFigures) -> str:
-    """Return the setting, conclusion, tables, notes and commands of `plan`, in lines of 80 characters."""
+    """Return the text of `plan` in lines of 80 characters. The answer comes last, where a terminal still shows it."""
     setting = [line for sentence in describe_setting(plan) for line in wrap_lines(sentence, COLUMNS)]
     notes = [line for note in list_notes(plan) for line in wrap_lines(note, COLUMNS, "- ")]
     sentences = filter(None, (describe_best(plan), describe_penalty(plan), describe_alternative(plan)))
@@ -38,7 +37,7 @@ def format_plan(plan: PlanFigures) -> str:
     table = format_table(make_headers(plan), [make_cells(plan, row) for row in plan.rows], width=COLUMNS)
     headers, cells = make_loss_table(plan)
     losses = format_table(headers, cells, width=COLUMNS) if cells else []
-    parts = setting, conclusion, losses, table, notes, format_commands(find_best(plan))
+    parts = setting, table, notes, format_commands(find_best(plan)), losses, conclusion
     return "\n\n".join("\n".join(part) for part in parts if part)
 
 
@@ -138,7 +137,7 @@ def describe_best(plan: PlanFigures) -> str:
         return f"{row.strategy} reaches equal loss first, in {format_long_duration(row.equal_loss_seconds)}."
     speedup = ""
     if row.speedup is not None and plan.workers > 1:
-        speedup = f", a speed-up of {format_three_digits(row.speedup)} on {format_count(plan.workers, 'worker')}"
+        speedup = f", a speed-up of {format_three_digits(row.speedup)} on {plan.workers:,} workers against one"
     others = [other.total_seconds or 0.0 for other in plan.rows if other is not row and not rank_row(other)[0]]
     first = " first," if others and row.total_seconds <= min(others) else ""
     return f"{row.strategy} finishes the steps{first} in {format_long_duration(row.total_seconds)}{speedup}."
@@ -182,8 +181,8 @@ def list_notes(plan: PlanFigures) -> list[str]:
             )
     utilization = (
         f"Utilization (util.) is the step time of a worker alone, {format_duration(plan.compute_seconds)}, divided by "
-        "the step time with the strategy. A speed-up is over one worker with the same budget. Traffic is the total "
-        "of the whole run. Equal loss is that of data parallelism after the budget."
+        "the step time with the strategy. Traffic is the total of the whole run. Equal loss is that of data "
+        "parallelism after the budget."
     )
     if plan.device_memory:
         notes.append(f"A {get_device_kind(plan)} has {format_capacity(plan.device_memory)}.")

@@ -120,17 +120,18 @@ class WorkerLayout:
         return max(4, self.value_bytes) * (self.optimizer_states + (self.value_bytes < 4))
 
     def describe(self) -> str:
-        """Return a short description, such as "data 4 (ZeRO-1) x tensor 2, microbatch 1, bf16"."""
+        """Return a short description, such as "data parallelism 4 (ZeRO-1) x tensor parallelism 2, bf16"."""
         degrees = []
         if self.replicas > 1:
-            degrees.append(f"data {self.data}" + (f" (ZeRO-{self.zero})" if self.zero else ""))
+            sharding = {0: "", 3: " (FSDP or ZeRO-3)"}.get(self.zero, f" (ZeRO-{self.zero})")
+            degrees.append(f"data parallelism {self.data}{sharding}")
         if self.context > 1:
-            degrees.append(f"context {self.context}")
+            degrees.append(f"context parallelism {self.context}")
         if self.tensor > 1:
-            degrees.append(f"tensor {self.tensor}")
+            degrees.append(f"tensor parallelism {self.tensor}")
         if self.pipeline > 1:
             chunks = f", {self.chunks} chunks" if self.chunks > 1 else ""
-            degrees.append(f"pipeline {self.pipeline} ({self.schedule}{chunks})")
+            degrees.append(f"pipeline parallelism {self.pipeline} ({self.schedule}{chunks})")
         parts = [" x ".join(degrees) or "one device"]
         if self.experts > 1:
             parts.append(f"experts over {self.experts}")
