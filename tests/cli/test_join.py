@@ -14,6 +14,7 @@ from torch_ranks import make_torchrun_command
 from warm_python import python
 
 from anabranch.cli.main import main
+from anabranch.training.listing import describe_run
 from anabranch.training.run_directory import RunDirectory
 
 
@@ -91,6 +92,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     assert committed in rounds
     steps = [line["step"] for line in folders["a"].read_record(steps=True) if line["kind"] == "step"]
     assert len(set(steps)) == len(steps)
+    assert folders["a"].read_config().run.checkpoint_seconds == 1000
     assert "between sites sent" in launcher.read("a")
     launcher.await_text("coordinator", "finished at step")
     assert main(["report", str(tmp_path / "b")]) == 0
@@ -110,10 +112,18 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     wait_until(lambda: len(folders["b"].read_membership()) > 1, 120)
     b.kill()
     launcher.await_text("a", "Waiting for 1 more site beside a.")
+    launcher.await_text("coordinator", "b has left or failed")
     b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
     assert b.wait(200) == 0, launcher.read("b")
     assert a.wait(60) == 0, launcher.read("a")
-    assert re.search(r"one of 2 sites; all took part in 3\d of its 40 rounds", launcher.read("a"))
+    assert re.search(r"one of 2 sites; all took part in 3\d of 40 rounds results", launcher.read("a"))
+    complete, missed = re.search(r"in (\d+) of 40 rounds, and this one missed (\d+)", launcher.read("b")).groups()
+    assert int(complete) + int(missed) == 40
+    assert "200 steps, mean loss" in launcher.read("b")
+    assert "across sites: adamw, lr" in launcher.read("a")
+    assert "membership.jsonl" in launcher.read("b")
+    assert describe_run(folders["b"]).description[-1] == "diloco site"
+    assert [folder.read_config().run.checkpoint_seconds for folder in folders.values()] == [300, 300]
     assert len({folder.read_summary()["weights_sha256"] for folder in folders.values()}) == 1
 
 

@@ -85,7 +85,7 @@ def test_training_reports_throughput_as_a_fraction_of_peak_matmul_speed(
     assert all(task["executed_gflop_per_second"] == task["gflop_per_second"] for task in tasks)
     lines = [line for line in capsys.readouterr().out.splitlines() if re.search("matmul speed|GFLOP/s", line)]
     assert len(lines) == 2 * len(tasks)
-    assert re.fullmatch(r"  layer 1 \(16-8\) {8} [\d.]+ of [\d,.]+ GFLOP/s, dense equivalent [\d.]+", lines[1])
+    assert re.fullmatch(r"  layer 1 \(16-8\) {8} [\d.]+ of [\d,.]+ GFLOP/s, [\d.]+ counting skipped zeros", lines[1])
     assert re.fullmatch(r"  layer 1 \(16-8\) {8} [\d,]+ samples/s, \d+% of peak matmul speed", lines[0])
     assert max(len(line) for line in lines) <= 80
 

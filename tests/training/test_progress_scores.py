@@ -15,6 +15,7 @@ from anabranch import Epoch, TaskInfo
 from anabranch.cli.main import main
 from anabranch.training.callbacks import progress
 from anabranch.training.callbacks.progress import BarDisplay, PlainDisplay
+from anabranch.types import Step
 
 X = torch.rand(100, 4, generator=torch.Generator().manual_seed(0))
 DATA = X, (X[:, 0] > 0.5).long()
@@ -76,3 +77,19 @@ def test_only_a_long_final_evaluation_shows_progress(
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
     anabranch.fit(model, DATA, epochs=2, batch_size=4, test_each_epoch=True, threads=1)
     assert re.findall(r"examples evaluated: (\d+) of 20, (\d+) s left", capsys.readouterr().out) == expected
+
+
+@pytest.mark.parametrize("max_steps", [1000, None])
+@pytest.mark.parametrize(("kind", "expected"), [(PlainDisplay, r" (9\d|10\d) s left"), (BarDisplay, "0:01:40")])
+def test_time_left_ignores_the_steps_that_a_site_has_missed(kind, expected, max_steps, monkeypatch):
+    now, stream = 0.0, io.StringIO()
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now))
+    display = kind(Console(file=stream, force_terminal=kind is BarDisplay, width=80, get_time=lambda: now))
+    display.is_site = True
+    display.on_task_begin(TaskInfo("training", 50, 20, max_steps=max_steps))
+    for index in (0, 1, *range(880, 900)):
+        now += 1
+        display.on_step("training", Step(index, index // 20, 1.0, 1))
+    display.on_epoch(Epoch("training", 45, "loss", 1.0, 1.0, 20, 0.1, 0.0, steps=900))
+    display.close()
+    assert re.search(expected, stream.getvalue())

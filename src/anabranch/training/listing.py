@@ -105,7 +105,8 @@ def _describe_experiment(path: Path, kind: str, results_name: str) -> Entry:
 
 def _describe_config(config: dict[str, Any], workers: int) -> tuple[str, ...]:
     data, model = (config[name][name].removeprefix("python:") for name in ("data", "model"))
-    return Path(data).name, model, f"{config['parallel']['strategy']} x{workers}"
+    size = "site" if config["parallel"].get("join") else f"x{workers}"
+    return Path(data).name, model, f"{config['parallel']['strategy']} {size}"
 
 
 def format_result(summary: dict[str, Any]) -> str:

@@ -195,6 +195,7 @@ class ModelWorkload:
             callbacks.append(TimeLimit(options.max_seconds / tasks))
         display = self.display.activate()
         display.verbose, display.split, display.tokens = options.verbose, run.config.evaluation_split, tokens
+        display.is_site = run.config.parallel.site is not None
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
     def _make_rows(self, comm: Communicator) -> Rows:

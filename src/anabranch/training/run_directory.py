@@ -497,5 +497,9 @@ def describe_sites(membership: list[dict[str, Any]]) -> str:
     rounds = [entry for entry in membership if entry["kind"] == "round"]
     if (sites := len({name for entry in rounds for name in entry["members"]})) < 2:
         return ""
-    complete = sum(len(entry["contributors"]) == sites for entry in rounds)
-    return f"one of {sites:,} sites; all took part in {complete:,} of its {format_count(len(rounds), 'round')}"
+    total: int = rounds[-1]["round"]
+    # A job that resumes from a checkpoint repeats the rounds after it.
+    contributors = {entry["round"]: len(entry["contributors"]) for entry in rounds if entry["round"] <= total}
+    complete, missed = [*contributors.values()].count(sites), total - len(contributors)
+    text = f"one of {sites:,} sites; all took part in {complete:,} of {format_count(total, 'round')}"
+    return text + f", and this one missed {missed:,}" * (missed > 0)

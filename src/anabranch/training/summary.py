@@ -161,7 +161,8 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     """
     lines, is_detailed = [], verbose or not _is_ordinary_training(summary)
     for task in summary["tasks"]:
-        final_loss = f"{task['quantity']} {task['error']:.4g}"
+        # After a number of steps, it would read as the loss of the last one.
+        final_loss = f"{'mean ' * ('steps' in task)}{task['quantity']} {task['error']:.4g}"
         best_epoch_text = "".join(
             f", kept {unit} {task[f'kept_{unit}']}" for unit in ("epoch", "step") if f"kept_{unit}" in task
         )
@@ -198,7 +199,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     if is_detailed:
         lines.append(f"{summary['strategy']}{every}{compressed}{finetuning_text}, {ranks_text}")
     if sites := describe_sites(folder.read_membership()):
-        lines.append(sites)
+        lines += wrap_lines(sites, COLUMNS)
     if likelihood := summary.get("likelihood"):
         lines += [
             *wrap_lines(likelihood["says"], COLUMNS),
@@ -207,6 +208,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     lines.append(_format_loss(summary, "validation", "validation"))
     lines.append(f"results in {folder.path}:")
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
+    lines.append(f"  {folder.membership.name} (the sites in each round)" if folder.membership.is_file() else "")
     lines.append(f"  tensorboard/ (tensorboard --logdir {shell_quote(folder.path)})" if folder.events.is_dir() else "")
     return [line for line in lines if line]
 
@@ -316,7 +318,7 @@ def _format_speed(task: dict[str, Any]) -> list[str]:
     executed, peak, dense = (_format_rate(task[f"{kind}gflop_per_second"]) for kind in ("executed_", "peak_", ""))
     return [
         f"{rate}, {task['fraction_of_limit']:.0%} of peak matmul speed",
-        f"{executed} of {peak} GFLOP/s, dense equivalent {dense}",
+        f"{executed} of {peak} GFLOP/s, {dense} counting skipped zeros",
     ]
 
 

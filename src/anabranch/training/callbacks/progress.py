@@ -87,11 +87,13 @@ class Display(Callback):
         verbose: Whether to show each rank's throughput after an epoch.
         split: Name of the data split on which an epoch's test scores are measured.
         tokens: If it is set, speeds are shown in tokens, and also between the ends of epochs.
+        is_site: Whether the run is a site. The steps that it skips take no time, unlike those of a sampled client.
     """
 
     verbose = False
     split = "test"
     tokens: TokenRates | None = None
+    is_site = False
 
     def _format_speeds(self, examples_per_second: float) -> tuple[str, str]:
         """Return a speed with the long and with the short form of its unit."""
@@ -196,11 +198,15 @@ class PlainDisplay(Display):
             done = f", resuming after step {steps:,}" if (steps := _count_completed_steps(task)) else ""
         self.print_status(f"{task.name}: up to {size}{done}")
         self._task, self._began = task, time.monotonic()
+        self._first_step = self._steps = _count_completed_steps(task)
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
         # An epoch of a language model may take days. Its line says more than a step's, so it has the priority.
         self._next_step, self._has_step_lines = self._next + self.pause, False
 
     def on_step(self, task: str, step: Step) -> None:
+        if self.is_site and step.index > self._steps:
+            self._first_step, self._began = step.index + 1, time.monotonic()
+        self._steps = step.index + 1
         if not (self.tokens and self.tokens.workers):
             return
         rate, now = self._rate.update_step(step, self.tokens.workers), time.monotonic()
@@ -208,7 +214,7 @@ class PlainDisplay(Display):
             return
         self._next_step, self._has_step_lines = now + self.pause, True
         done, limit = step.index + 1, self._task.max_steps or self._task.max_epochs * self._task.steps_per_epoch
-        left = (now - self._began) / max(1, done - _count_completed_steps(self._task)) * (limit - done)
+        left = (now - self._began) / max(1, done - self._first_step) * (limit - done)
         status = f"{task}: step {done:,}/{limit:,}, loss {step.loss:.4g}"
         lines = [f"{status}, {speed}, {left:.0f} s left" for speed in self._format_speeds(rate)]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), status))
@@ -221,9 +227,13 @@ class PlainDisplay(Display):
         self._next, self._next_step = now + self.pause, now + 2 * self.pause
         task = self._task
         start, position, limit = (
-            (_count_completed_steps(task), epoch.steps, task.max_steps)
+            (self._first_step, epoch.steps, task.max_steps)
             if task.max_steps
-            else (task.completed_epochs, epoch.number, task.max_epochs)
+            else (
+                max(task.completed_epochs, self._first_step // max(1, task.steps_per_epoch)),
+                epoch.number,
+                task.max_epochs,
+            )
         )
         left = (now - self._began) / max(1, position - start) * (limit - position)
         ending = "done" if epoch.last else f"{left:.0f} s left"
@@ -319,7 +329,10 @@ class BarDisplay(Display):
         )
 
     def on_step(self, task: str, step: Step) -> None:
-        self._progress.advance(self._bar, max(1, step.index - self._last_step))  # A site that joins skips steps.
+        if self.is_site and step.index > self._last_step + 1:
+            self._progress.reset(self._bar, completed=step.index + 1)
+        else:
+            self._progress.advance(self._bar, max(1, step.index - self._last_step))
         self._last_step = step.index
         if self.tokens and self.tokens.workers:
             self._progress.update(
