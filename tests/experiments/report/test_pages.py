@@ -348,3 +348,42 @@ def test_image_grid_is_colored_by_sign_and_encoded_as_png() -> None:
     with Image.open(io.BytesIO(encode_png(grid))) as image:
         assert image.size == (5, 2)
     assert encode_png(grid) == encode_png(grid.copy())
+
+
+@pytest.mark.parametrize(
+    ("make_score", "title"),
+    [
+        (lambda x: {"test_loss": x}, "test loss"),
+        (lambda x: {"test_loss": -x, "regression": {"r2": 0.5, "mean_absolute_error": x}}, "test mean absolute error"),
+    ],
+)
+def test_multi_run_report_ranks_language_models_and_regressions(make_score, title, tmp_path):
+    *runs, classifier = read_runs([write_run(tmp_path / name) for name in "abc"])
+    a, b = (
+        replace(run, summary=run.summary | {"test_error": None} | make_score(x))
+        for run, x in zip(runs, (2.5, 1.25), strict=True)
+    )
+    page = build_multi_run_page([a, b])
+    assert page.verdict == f"Lowest {title}: 1.25 (b)"
+    assert [row[1] for row in part(page, "Results per run").rows] == ["2.5", "1.25"]
+    assert chart(page, f"{title.capitalize()} per run").figure["data"][0]["x"] == [2.5, 1.25]
+    mixed = part(build_multi_run_page([a, classifier]), "Results per run")
+    assert [row[1] for row in mixed.rows] == ["loss 2.5" if title == "test loss" else "R² 0.500", "16.67%"]
+    for group, change in (("model", {"model": "hf:gpt2"}), ("data", {"target": "price"})):
+        other = replace(b, config=b.config | {group: b.config[group] | change})
+        assert build_multi_run_page([a, other]).verdict == "2 runs"
+
+
+def test_report_of_a_site_shows_the_steps_and_rounds_of_its_job(run):
+    steps = [{"kind": "step", "task": TUNING, "step": step, "loss": 1.0, "gradient_norm": 2.0} for step in (0, 1, 8, 9)]
+    (run / "steps.jsonl").write_text("".join(json.dumps(line) + "\n" for line in steps))
+    names = ["east", "west"]
+    entry = {"kind": "round", "members": names, "contributors": names, "dropped": {}, "waited": 0.0}
+    rounds = [entry | {"round": number, "step": 2 * number} for number in (1, 1, 5)]  # the first was repeated
+    (run / "membership.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
+    record = read_run(run)
+    assert record.steps[TUNING] == [(step, 1.0) for step in (1, 2, 9, 10)]
+    assert record.gradient_norms[TUNING] == [(step, 2.0) for step in (1, 2, 9, 10)]
+    page = build_page(run)
+    assert "all took part in 2 of 5 rounds, and this one missed 3" in page.lede
+    assert chart(page, "Contributors").figure["layout"]["yaxis"]["ticktext"] == names

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from anabranch.api.report.charts import build_line_chart
+from anabranch.api.report.charts import build_line_chart, escape_markup
 from anabranch.api.report.page import Section, Table
 from anabranch.api.report.records import Json, Run
 from anabranch.utils.charts import Axis, Series
@@ -27,6 +27,7 @@ def build_membership_section(run: Run) -> Section | None:
         f"waited {format_duration(sum(entry['waited'] for entry in rounds))} for them. membership.jsonl lists them all."
     )
     chart = build_line_chart("membership", "Contributors", note, series, *axes)
+    chart.figure["layout"]["yaxis"]["ticktext"] = [*map(escape_markup, names)]
     table = Table(caption, ("step", "change"), tuple(changes[-_MAX_CHANGES:]), words=True)
     return Section("sites", "Sites", (text,), (chart, table))
 

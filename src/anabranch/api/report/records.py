@@ -84,59 +84,65 @@ def get_common_split(runs: Sequence[Run]) -> str:
 def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
     """Read a finished or unfinished run. Pass `steps=False` to skip the per-step losses, which is faster."""
     directory = RunDirectory(folder)
-    epochs, losses, norms, traffic = _group_record(directory, steps=steps)
+    epochs, numbers, losses, norms, traffic = _group_record(directory, steps=steps)
     return Run(
         folder,
         name or folder.resolve().name,
         directory.read_config_tables(),
         read_json(directory.summary),
         epochs,
-        {task: bin_losses(values) for task, values in losses.items()},
+        {task: bin_losses(values, numbers[task]) for task, values in losses.items()},
         traffic,
         read_json(directory.environment),
         read_json(directory.evaluation),
         read_json(directory.simulation),
-        {task: points for task, values in norms.items() if (points := bin_norms(values))},
+        {task: points for task, values in norms.items() if (points := bin_norms(values, numbers[task]))},
         directory.read_membership() if steps else [],
     )
 
 
 def _group_record(
     directory: RunDirectory, *, steps: bool
-) -> tuple[list[Json], dict[str, list[float]], dict[str, list[float]], dict[str, Json]]:
-    """Read the run's log, and return its per-epoch entries, per-step losses and norms, and traffic statistics.
+) -> tuple[list[Json], dict[str, list[int]], dict[str, list[float]], dict[str, list[float]], dict[str, Json]]:
+    """Read the run's log, and return its per-epoch entries, each step's number, loss and norm, and the traffic.
 
-    The last three are keyed by training phase. A gradient norm that was not recorded is NaN.
+    The last four are keyed by training phase. A gradient norm that was not recorded is NaN.
     """
     epochs, losses, traffic = list[Json](), dict[str, list[float]](), dict[str, Json]()
-    norms = dict[str, list[float]]()
+    numbers, norms = dict[str, list[int]](), dict[str, list[float]]()
     for line in directory.read_record(steps=steps):
         if line["kind"] == "step":
+            # A site skips the steps that it has missed, and a rank that takes over the log may be behind.
+            earlier = numbers.setdefault(line["task"], [])
+            earlier.append(max(line["step"], earlier[-1] if earlier else 0) + 1)
             losses.setdefault(line["task"], []).append(line["loss"])
             norms.setdefault(line["task"], []).append(line.get("gradient_norm", np.nan))
         elif line["kind"] == "epoch":
             epochs.append(line)
         elif line["kind"] == "traffic":
             traffic[line["task"]] = line
-    return epochs, losses, norms, traffic
+    return epochs, numbers, losses, norms, traffic
 
 
-def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
+def bin_losses(losses: Sequence[float], steps: Sequence[int] = ()) -> list[tuple[float, float]]:
     """Downsample per-step losses to at most `MAX_LOSS_POINTS` points by averaging consecutive steps.
 
-    Return (last step, mean loss) for each bin. The bins have about equal sizes.
+    Return (last step, mean loss) for each bin. The bins have about equal sizes. By default, `steps` count from 1.
     """
-    return [(end, float(values.mean())) for end, values in _split_into_bins(losses) if len(values)]
+    return [(end, float(values.mean())) for end, values in _split_into_bins(losses, steps) if len(values)]
 
 
-def bin_norms(norms: Sequence[float]) -> list[tuple[float, float]]:
+def bin_norms(norms: Sequence[float], steps: Sequence[int] = ()) -> list[tuple[float, float]]:
     """Downsample gradient norms like `bin_losses`, but keep each bin's maximum, so that spikes stay visible."""
-    return [(end, float(np.nanmax(values))) for end, values in _split_into_bins(norms) if not np.isnan(values).all()]
+    return [
+        (end, float(np.nanmax(values))) for end, values in _split_into_bins(norms, steps) if not np.isnan(values).all()
+    ]
 
 
-def _split_into_bins(values: Sequence[float]) -> list[tuple[float, NDArray[np.float64]]]:
+def _split_into_bins(values: Sequence[float], steps: Sequence[int]) -> list[tuple[float, NDArray[np.float64]]]:
     bins = np.array_split(np.asarray(values, dtype=np.float64), min(MAX_LOSS_POINTS, len(values)) or 1)
-    return list(zip(map(float, np.cumsum([len(each) for each in bins])), bins, strict=True))
+    ends = np.cumsum([len(each) for each in bins])
+    return [(float(steps[end - 1] if steps else end), each) for end, each in zip(ends, bins, strict=True)]
 
 
 def read_tensors(path: Path, endings: Sequence[str] = ("",)) -> dict[str, NDArray[Any]]:

@@ -287,6 +287,8 @@ def build_tiles(run: Run) -> tuple[Tile, ...]:
     """Build the summary tiles: error, training time, throughput, workers and epochs."""
     summary, options = run.summary, run.config["parallel"]
     workers = Tile("Workers", str(summary["workers"] if summary else options["workers"]), run.strategy)
+    if options.get("site"):
+        workers = Tile("Site", options["site"], run.strategy)
     if summary is None:
         return (workers, Tile(f"{get_unit([run]).capitalize()}s so far", format_progress(run).split()[0]))
     error = [] if summary["test_error"] is None else [_error_tile(run, summary)]

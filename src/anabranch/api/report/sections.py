@@ -132,7 +132,7 @@ def build_task_table(tasks: Sequence[Json]) -> Table:
     """Build a table of the epochs, final metric, time and throughput of each training phase."""
     # Summaries without the key for the peak compared the dense-equivalent rate with a loop of dense matmuls.
     has_peak = any("peak_gflop_per_second" in task for task in tasks)
-    rates = {"gflop_per_second": "dense-equivalent GFLOP/s"}
+    rates = {"gflop_per_second": "GFLOP/s counting skipped zeros"}
     rates |= {"executed_gflop_per_second": "executed GFLOP/s"} if has_peak else {}
     share = "share of processor's peak" if has_peak else "speed relative to dense matmuls"
     headers = ("task", get_length_unit(tasks), "final metric", "time", "examples/s", *rates.values(), share)
@@ -148,7 +148,9 @@ def build_task_table(tasks: Sequence[Json]) -> Table:
         )
         for task in tasks
     ]
-    return Table("Training tasks", headers, tuple(rows))
+    # Operations are counted only for some built-in models.
+    end = None if any(task.get("gflop_per_second") for task in tasks) else -len(rates) - 1
+    return Table("Training tasks", headers[:end], tuple(row[:end] for row in rows))
 
 
 def _format_percent(fraction: float | None) -> str:

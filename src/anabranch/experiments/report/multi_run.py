@@ -1,12 +1,12 @@
 """The HTML report that shows several training runs side by side."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from anabranch.api.report.charts import build_bar_chart
 from anabranch.api.report.learning import (
-    build_error_axis,
     build_learning_section,
     build_time_charts,
     strip_layer_sizes,
@@ -16,12 +16,26 @@ from anabranch.api.report.records import Run, get_common_split, read_run
 from anabranch.api.report.sections import build_staleness_charts, format_flag, format_option_value
 from anabranch.errors import UsageError
 from anabranch.experiments.report.simulation import is_simulation
+from anabranch.training.listing import format_result
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import format_count, format_duration
 from anabranch.utils.option_names import to_standard_value
 
 IGNORED_OPTIONS = {("run", "out"), ("run", "checkpoint_seconds")}
+
+
+@dataclass(frozen=True)
+class Scores:
+    """A held-out score for which lower is better, such as "test loss", with its `values` by the name of the run."""
+
+    title: str
+    values: Mapping[str, float]
+    is_percent: bool
+
+    def format(self, name: str) -> str:
+        """Format the score of the run `name`."""
+        return f"{self.values[name]:.2f}%" if self.is_percent else format_value(self.values[name])
 
 
 def read_runs(folders: Sequence[Path]) -> list[Run]:
@@ -65,66 +79,69 @@ def build_multi_run_page(runs: Sequence[Run]) -> Page:
     return Page("Runs", headline, headline, lede, build_tiles(runs), tuple(section for section in sections if section))
 
 
+def find_scores(runs: Sequence[Run]) -> Scores:
+    """Return the first of error, mean absolute error and loss that any of `runs` has."""
+    by_quantity: dict[str, dict[str, float]] = {"error": {}, "mean absolute error": {}, "loss": {}}
+    for run in runs:
+        summary = run.summary or {}
+        if summary.get("test_error") is not None:
+            by_quantity["error"][run.name] = 100 * summary["test_error"]
+        elif (error := summary.get("regression", {}).get("mean_absolute_error")) is not None:
+            by_quantity["mean absolute error"][run.name] = error
+        elif summary.get("test_loss") is not None:
+            by_quantity["loss"][run.name] = summary["test_loss"]
+    quantity = next((name for name, values in by_quantity.items() if values), "error")
+    values = by_quantity[quantity]
+    split = get_common_split([run for run in runs if run.name in values] or runs)
+    return Scores(f"{split} {quantity}", values, is_percent=quantity == "error")
+
+
 def format_headline(runs: Sequence[Run]) -> str:
-    """Return the report's headline, which names the run with the lowest error.
+    """Return the report's headline, which names the run with the best score.
 
     If the runs are not comparable, the headline only counts them.
     """
-    evaluated = [run for run in runs if get_test_error(run) is not None]
-    if not evaluated:
-        return format_count(len(runs), "run")
-    if (n_datasets := len({run.config["data"]["data"] for run in evaluated})) > 1:
+    scores = find_scores(runs)
+    configs = [run.config for run in runs if run.name in scores.values]
+    if (n_datasets := len({config["data"]["data"] for config in configs})) > 1:
         return f"{format_count(len(runs), 'run')} on {n_datasets} datasets"
-    best = min(evaluated, key=lambda run: get_test_error(run) or 0.0)
-    return f"Lowest {get_common_split(evaluated)} error: {100 * (get_test_error(best) or 0.0):.2f}% ({best.name})"
+    # A pretrained model has its own tokens, and its loss is per token.
+    tokenizers = {model if (model := config["model"]["model"]).startswith("hf:") else "" for config in configs}
+    if len(tokenizers) != 1 or len({config["data"].get("target") for config in configs}) > 1:
+        return format_count(len(runs), "run")
+    best = min(scores.values, key=scores.values.__getitem__)
+    return f"Lowest {scores.title}: {scores.format(best)} ({best})"
 
 
 def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
-    """Build the summary tiles: number of runs, lowest and highest error, and shortest training time."""
-    finished = [run for run in runs if run.summary]
+    """Build the summary tiles: number of runs, lowest and highest score, and shortest training time."""
+    finished, scores = [run for run in runs if run.summary], find_scores(runs)
     summary_tiles = [Tile("Runs", str(len(runs)), f"{len(finished)} finished")]
-    errors = sorted((100 * value, run.name) for run in finished if (value := get_test_error(run)) is not None)
-    if errors:
-        summary_tiles.append(Tile(f"Lowest {get_common_split(finished)} error", f"{errors[0][0]:.2f}%", errors[0][1]))
-        summary_tiles.append(
-            Tile(f"Highest {get_common_split(finished)} error", f"{errors[-1][0]:.2f}%", errors[-1][1])
-        )
+    if names := sorted(scores.values, key=scores.values.__getitem__):
+        summary_tiles.append(Tile(f"Lowest {scores.title}", scores.format(names[0]), names[0]))
+        summary_tiles.append(Tile(f"Highest {scores.title}", scores.format(names[-1]), names[-1]))
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
     if fastest:
         summary_tiles.append(Tile("Shortest training time", format_duration(fastest[0]), fastest[1]))
     return tuple(summary_tiles)
 
 
-def get_test_error(run: Run) -> float | None:
-    """Return the run's test error as a fraction, or None if it is unknown."""
-    value: float | None = run.summary["test_error"] if run.summary else None
-    return value
-
-
 def build_results_section(runs: Sequence[Run]) -> Section:
-    """Build the section with a bar chart of the runs' errors and a table of their results."""
-    charts = []
-    evaluated = [run for run in runs if get_test_error(run) is not None]
-    if evaluated:
-        split = get_common_split(evaluated)
-        series = [
-            Series(
-                f"{split} error",
-                [run.name for run in evaluated],
-                [100 * (get_test_error(run) or 0.0) for run in evaluated],
-                neutral=True,
-            )
-        ]
-        axes = Axis("run"), build_error_axis(split)
-        charts.append(build_bar_chart("test-errors", f"{split.capitalize()} error per run", "", series, *axes))
+    """Build the section with a bar chart of the runs' scores and a table of their results."""
+    charts, scores = [], find_scores(runs)
+    if scores.values:
+        series = [Series(scores.title, [*scores.values], [*scores.values.values()], neutral=True)]
+        axes = Axis("run"), Axis(scores.title + " (%)" * scores.is_percent, from_zero=True)
+        charts.append(build_bar_chart("test-errors", f"{scores.title.capitalize()} per run", "", series, *axes))
     return Section("results", "Results", (), (*charts, build_results_table(runs)))
 
 
 def build_results_table(runs: Sequence[Run]) -> Table:
     """Build a table with the main settings and results of each run."""
+    scores = find_scores(runs)
     headers = (
         "run",
-        f"{get_common_split(runs)} error",
+        scores.title if scores.values else "result",
         "training time",
         "model",
         "data",
@@ -133,15 +150,15 @@ def build_results_table(runs: Sequence[Run]) -> Table:
         "backend",
         "examples/s",
     )
-    return Table("Results per run", headers, tuple(_row(run) for run in runs))
+    return Table("Results per run", headers, tuple(_row(run, scores) for run in runs))
 
 
-def _row(run: Run) -> tuple[str, ...]:
+def _row(run: Run, scores: Scores) -> tuple[str, ...]:
     summary, parallel = run.summary, run.config["parallel"]
-    value = get_test_error(run)
+    other_result = format_result(summary) if summary else ""
     return (
         run.name,
-        "–" if value is None else f"{100 * value:.2f}%",
+        scores.format(run.name) if run.name in scores.values else other_result or "–",
         format_duration(summary["seconds"]) if summary else "not finished",
         run.config["model"]["model"],
         run.config["data"]["data"],
@@ -164,6 +181,7 @@ def build_training_time_charts(runs: Sequence[Run]) -> list[Chart]:
             task,
             run_names,
             [sum(t["seconds"] for t in s["tasks"] if strip_layer_sizes(t["task"]) == task) for _, s in finished],
+            neutral=len(tasks) == 1,
         )
         for task in tasks
     ]
