@@ -11,12 +11,10 @@ class MinimalCommunicator:
     """A user-defined communicator that has only the members of the `Communicator` protocol."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in dir(Communicator) and name not in Communicator.__annotations__:
-            raise AttributeError(name)
-        return getattr(self._comm, name)
+        # Since Python 3.12, `isinstance` does not ask `__getattr__` for the members of a protocol.
+        for name in (*dir(Communicator), *Communicator.__annotations__):
+            if not name.startswith("_"):
+                setattr(self, name, getattr(comm, name))
 
 
 def test_wrapped_communicator_still_exposes_the_simulated_clock() -> None:

@@ -22,6 +22,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.resume import check_data_exists, load_run_config
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import deserialize_tensors, read_tensor_file
@@ -85,7 +86,7 @@ def get_input_image_shape(network: nn.Module | None) -> tuple[int, ...] | None:
 def load_trained_run(path: Path) -> TrainedRun:
     """Load the finished run in the directory `path`."""
     folder = RunDirectory(path)
-    if not folder.config.is_file():
+    if not (path_exists(folder.config) and folder.config.is_file()):
         raise UsageError(
             f"No run found in {path}: config.toml is missing. Pass a run directory that anabranch train wrote."
         )

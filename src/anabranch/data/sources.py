@@ -35,6 +35,7 @@ from anabranch.data.scaling import Binary, Scale
 from anabranch.data.tables.separate_test import add_test_file
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag, unknown_name
+from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
@@ -323,7 +324,7 @@ def resolve_data_path(name: str) -> Path:
     looks_like_path = path.suffix.lower() in FORMATS or any(sign in name for sign in separators if sign)
     if not name or not (looks_like_path or path.exists()):
         raise unknown_name("dataset", name, SOURCES)
-    if not path.exists():
+    if not path_exists(path):
         raise UsageError(f"Data path {path} does not exist. Pass an existing file or directory.")
     if all((path / name).is_file() for name in _RUN_FILES):
         raise UsageError(

@@ -27,6 +27,7 @@ from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import OPTIMIZER_FUNCTION, ReplacedOptimizer
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr
+from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_value
@@ -40,7 +41,7 @@ _SEARCHED_PARENTS = 4  # number of parent directories of a run against which a r
 
 def load_run_config(directory: RunDirectory) -> Config:
     """Return the settings of a stored run, with the current location of its data."""
-    if not directory.config.is_file():
+    if not (path_exists(directory.config) and directory.config.is_file()):
         raise UsageError(
             f"No run found in {directory.path}: config.toml is missing. Pass a run directory to {flag('resume')}."
         )

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 import tomli_w
 
 from anabranch.errors import CheckpointError, StorageError, UsageError, flag
-from anabranch.utils.files import make_folder, storage_error, write_json, write_text
+from anabranch.utils.files import make_folder, path_exists, storage_error, write_json, write_text
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, try_lock
@@ -305,7 +305,7 @@ class RunDirectory:
 
         Call this before loading data, which can be slow. `can_overwrite` says whether the caller has that option.
         """
-        if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
+        if path_exists(self.path) and (not self.path.is_dir() or any(self.path.iterdir())):
             overwrite = f" To replace the run, add {flag('overwrite')}." if can_overwrite and self.is_run() else ""
             raise UsageError(
                 f"{self.path} exists and is not empty. Choose another {flag('out')} directory, or resume the run with "
@@ -314,7 +314,7 @@ class RunDirectory:
 
     def check_no_run(self) -> None:
         """Raise if the path cannot be used as an output directory, because it is a file or holds a training run."""
-        if self.path.exists() and not self.path.is_dir():
+        if path_exists(self.path) and not self.path.is_dir():
             raise UsageError(f"The output path {self.path} is not a directory. Choose another {flag('out')}.")
         if self.config.exists():
             raise UsageError(f"{self.path} already contains a training run. Choose another {flag('out')} directory.")

@@ -110,3 +110,17 @@ def choose_mpi_folder(ranks: int) -> Path:
     `ranks` is the number of ranks on this machine.
     """
     return DEV_SHM if get_free_bytes(DEV_SHM) >= ranks * MPI_BYTES_PER_RANK else Path(tempfile.gettempdir())
+
+
+def path_exists(path: Path) -> bool:
+    """Return whether `path` exists, or raise the OSError that hides the answer, such as a denied permission.
+
+    Since Python 3.14, `Path.exists` returns False instead, and an error message would name the wrong cause.
+    """
+    try:
+        path.stat()
+    except (OSError, ValueError) as error:
+        if getattr(error, "errno", None) in (errno.EACCES, errno.EPERM, errno.ENAMETOOLONG, errno.EIO):
+            raise
+        return False
+    return True
