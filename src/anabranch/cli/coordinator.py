@@ -97,7 +97,8 @@ def _watch(board: Board, stopped: threading.Event) -> None:
             attempt, waits_since = job.attempt, now
         rows = describe_sites(job, board.pulses, is_held_up=now - waits_since > _LONG_WAIT_SECONDS)
         # The job forgets a lost site after one round, which can pass between two looks.
-        lost = set() if job.is_finished else (lost | members) - {name for name, *_ in rows}
+        lost |= members | set(map(get_name, job.dropped))
+        lost = set() if job.is_finished else lost - {name for name, *_ in rows}
         members = set(map(get_name, job.members))
         rows += [(name, "", "has left or failed") for name in sorted(lost)]
         title = f"round {job.position.round:,}, {format_count(len(job.ready), 'site')}"
