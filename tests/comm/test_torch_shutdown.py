@@ -37,3 +37,33 @@ def test_session_stops_gloo_workers_that_could_abort_an_exiting_interpreter(tmp_
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_torch(2, [str(tmp_path / "script.py")], tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+EXIT_SCRIPT = """
+import atexit
+from pathlib import Path
+
+import torch
+from anabranch.comm.torch.world import join
+
+
+def count_gloo_workers():
+    return sum("gloo_runloop" in path.read_text() for path in Path("/proc/self/task").glob("*/comm"))
+
+
+atexit.register(lambda: print(f"stopped {running - count_gloo_workers()}"))  # runs after Anabranch's handlers
+comm = join(2)
+part = comm.split(0)
+for each in [comm, part] * 20:
+    each.broadcast(torch.zeros(3), 0)
+running = count_gloo_workers()
+[comm, part][comm.rank]._group.barrier()  # A collective that never completes must not hold up the exit.
+"""
+
+
+@pytest.mark.processes
+def test_ranks_of_a_command_stop_gloo_workers_before_the_interpreter_exits(tmp_path):
+    (tmp_path / "script.py").write_text(EXIT_SCRIPT)
+    result = run_torch(2, [str(tmp_path / "script.py")], tmp_path, seconds=60)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.count("stopped 4") == 2

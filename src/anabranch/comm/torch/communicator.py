@@ -273,12 +273,21 @@ class TorchCommunicator:
         The message is `reason`, or another rank's message if `reason` is empty.
         """
         first_reason = self._process.router.fail(reason) if self._process.router else reason
+        self._abort_groups()
+        return first_reason
+
+    def close_at_exit(self) -> None:
+        """Close like `close`, but wait only briefly for the other ranks, which may still work or have failed."""
+        if self._process.router:
+            self._process.router.close()
+        self._abort_groups()
+
+    def _abort_groups(self) -> None:
         for comm in self._process.communicators:
             disconnect(comm._group)
             if comm._link:
                 disconnect(comm._link.group, comm._link.connections)
         self._destroy_groups()
-        return first_reason
 
     def _destroy_groups(self) -> None:
         """Destroy the Gloo groups of all communicators in this process, which waits for their worker threads.

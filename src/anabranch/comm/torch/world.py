@@ -1,5 +1,6 @@
 """Startup and shutdown of the torch.distributed backend, for ranks started by torchrun or `--backend torch`."""
 
+import atexit
 import os
 import sys
 from functools import cache
@@ -72,8 +73,6 @@ def end_all(code: int) -> None:
 
 @cache
 def _get_world_communicator() -> TorchCommunicator:
-    return (
-        TorchCommunicator.world()
-        if count_process_group_ranks() or count_torchrun_ranks()
-        else TorchCommunicator.single()
-    )
+    comm = session().comm
+    atexit.register(comm.close_at_exit)
+    return comm
