@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from types import ModuleType
 
@@ -31,7 +31,9 @@ MODULE = "-m"
 PRELOADED = "anabranch.cli.preloaded"
 """Module that the fork server imports. It is named by a string because experiments must not import the CLI layer."""
 
-_start_lock = threading.Lock()
+# Held to start a subprocess and to collect its exit code. Starting one also collects the codes of all that have ended.
+# The fork server sends each code once, and a second thread that reads at the same time would replace it with 255.
+_process_lock = threading.Lock()
 
 
 class CellProcess:
@@ -46,7 +48,7 @@ class CellProcess:
     """
 
     def __init__(self, arguments: Sequence[str], stderr_path: Path, failure: Path | None = None) -> None:
-        with _single_threaded():
+        with _process_lock, _single_threaded():
             context = get_process_context(PRELOADED)
         child_end, self._requests = context.Pipe(duplex=False)
         self._requests_lock = threading.Lock()
@@ -58,7 +60,7 @@ class CellProcess:
         )
         run_arguments = (list(arguments), environment, Path.cwd(), stderr_path.absolute(), child_end)
         self._process = context.Process(target=_run, args=run_arguments, daemon=True)
-        with _hide_main_module():
+        with _process_lock, _hide_main_module():
             self._process.start()
         child_end.close()
 
@@ -73,7 +75,9 @@ class CellProcess:
 
         Only one thread may call this method. Other threads use `has_exited`.
         """
-        self._process.join()
+        wait([self._process.sentinel])
+        with _process_lock:
+            self._process.join()
         self._ended.set()
         with self._requests_lock:
             self._requests.close()
@@ -115,14 +119,13 @@ class CellProcess:
 @contextmanager
 def _hide_main_module() -> Iterator[None]:
     """Temporarily hide `__main__`, so that multiprocessing does not rerun the user's script in each subprocess."""
-    with _start_lock:
-        main, stand_in = sys.modules["__main__"], ModuleType("__main__")
-        vars(stand_in).update(vars(main), __spec__=None, __file__=None)  # other threads still find its names
-        sys.modules["__main__"] = stand_in
-        try:
-            yield
-        finally:
-            sys.modules["__main__"] = main
+    main, stand_in = sys.modules["__main__"], ModuleType("__main__")
+    vars(stand_in).update(vars(main), __spec__=None, __file__=None)  # other threads still find its names
+    sys.modules["__main__"] = stand_in
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = main
 
 
 @contextmanager

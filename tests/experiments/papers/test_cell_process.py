@@ -2,12 +2,16 @@
 
 import os
 import signal
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
 
 from anabranch.experiments.process import SINGLE_THREAD_ENV, CellProcess
+from anabranch.utils.platforms import IS_LINUX
 
 ENDLESS = ("train", "--data", "digits", "--model", "mlp:64-10", "--epochs", "1000000", "--threads", "1")
 
@@ -20,6 +24,26 @@ def test_subprocess_reports_exit_code_and_stderr(tmp_path: Path) -> None:
     assert succeeding.has_exited(0)
     succeeding.kill()  # Must not signal another process that has reused the PID.
     succeeding.terminate()
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="Only Linux uses a fork server.")
+def test_exit_code_is_kept_when_another_subprocess_starts_at_that_moment(tmp_path, monkeypatch):
+    read, is_reading, has_started = forkserver.read_signed, threading.Event(), threading.Event()
+
+    def read_late(descriptor):
+        if not is_reading.is_set():
+            is_reading.set()
+            has_started.wait(1)  # times out if the start waits for this read, as it should
+        return read(descriptor)
+
+    first = CellProcess(["--version"], tmp_path / "first")
+    monkeypatch.setattr(forkserver, "read_signed", read_late)
+    with ThreadPoolExecutor(1) as pool:
+        code = pool.submit(first.wait)
+        assert is_reading.wait(100)
+        second = CellProcess(["trian"], tmp_path / "second")
+        has_started.set()
+        assert (code.result(), second.wait()) == (0, 2)
 
 
 def test_sigkill_ends_subprocess_and_sigterm_stops_it_gracefully(tmp_path: Path) -> None:
