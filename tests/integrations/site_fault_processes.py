@@ -178,7 +178,8 @@ def freeze():
     coordinator = Remote()
 
     def stop():
-        os.kill(os.getpid(), signal.SIGSTOP)
+        # `os.kill` would signal the main thread. Until that is scheduled, this thread could finish the round.
+        signal.raise_signal(signal.SIGSTOP)
 
     def watch():
         intercept(lane.Lane, "miss_sites", 1, lambda: os.kill(sleeper, signal.SIGCONT), lambda _, job, n: job.dropped)
