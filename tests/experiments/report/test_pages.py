@@ -291,10 +291,21 @@ def test_multi_run_report_lists_each_run_once_and_shows_differing_options(tmp_pa
         read_runs([first, tmp_path])
 
 
-def test_multi_run_report_does_not_rank_runs_on_different_datasets(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("group", "change", "reason"),
+    [
+        ("data", {"data": "mnist"}, "2 datasets"),
+        ("data", {"target": "price"}, "2 targets"),
+        ("model", {"model": "hf:gpt2"}, "models whose tokenizers may differ"),
+    ],
+)
+def test_multi_run_report_does_not_rank_scores_of_different_tasks(tmp_path, group, change, reason):
     runs = read_runs([write_run(tmp_path / name) for name in ("a", "b")])
-    other = {**runs[1].config, "data": {**runs[1].config["data"], "data": "mnist"}}
-    assert build_multi_run_page([runs[0], replace(runs[1], config=other)]).verdict == "2 runs on 2 datasets"
+    other = runs[1].config | {group: runs[1].config[group] | change}
+    page = build_multi_run_page([runs[0], replace(runs[1], config=other)])
+    assert page.verdict == f"2 runs on {reason}"
+    assert [tile.label for tile in page.tiles] == ["Runs", "Shortest training time"]
+    assert reason in section(page, "results").text[0]
 
 
 def test_multi_run_report_accepts_unfinished_runs(tmp_path: Path) -> None:
@@ -369,9 +380,8 @@ def test_multi_run_report_ranks_language_models_and_regressions(make_score, titl
     assert chart(page, f"{title.capitalize()} per run").figure["data"][0]["x"] == [2.5, 1.25]
     mixed = part(build_multi_run_page([a, classifier]), "Results per run")
     assert [row[1] for row in mixed.rows] == ["loss 2.5" if title == "test loss" else "R² 0.500", "16.67%"]
-    for group, change in (("model", {"model": "hf:gpt2"}), ("data", {"target": "price"})):
-        other = replace(b, config=b.config | {group: b.config[group] | change})
-        assert build_multi_run_page([a, other]).verdict == "2 runs"
+    other = replace(b, config=b.config | {"data": b.config["data"] | {"target": "price"}})
+    assert build_multi_run_page([a, other]).verdict == "2 runs on 2 targets"
 
 
 def test_report_of_a_site_shows_the_steps_and_rounds_of_its_job(run):

@@ -27,11 +27,19 @@ IGNORED_OPTIONS = {("run", "out"), ("run", "checkpoint_seconds")}
 
 @dataclass(frozen=True)
 class Scores:
-    """A held-out score for which lower is better, such as "test loss", with its `values` by the name of the run."""
+    """A held-out score for which lower is better, such as "test loss", with its `values` by the name of the run.
+
+    `mismatch` names what keeps the values from being compared, such as "2 datasets", or is empty.
+    """
 
     title: str
     values: Mapping[str, float]
     is_percent: bool
+    mismatch: str
+
+    def rank(self) -> list[str]:
+        """Return the names of the runs from best to worst, or none if they cannot be compared."""
+        return [] if self.mismatch else sorted(self.values, key=self.values.__getitem__)
 
     def format(self, name: str) -> str:
         """Format the score of the run `name`."""
@@ -92,8 +100,20 @@ def find_scores(runs: Sequence[Run]) -> Scores:
             by_quantity["loss"][run.name] = summary["test_loss"]
     quantity = next((name for name, values in by_quantity.items() if values), "error")
     values = by_quantity[quantity]
-    split = get_common_split([run for run in runs if run.name in values] or runs)
-    return Scores(f"{split} {quantity}", values, is_percent=quantity == "error")
+    scored = [run for run in runs if run.name in values]
+    title = f"{get_common_split(scored or runs)} {quantity}"
+    return Scores(title, values, is_percent=quantity == "error", mismatch=_find_mismatch(scored))
+
+
+def _find_mismatch(runs: Sequence[Run]) -> str:
+    for option, noun in (("data", "datasets"), ("target", "targets")):
+        if (count := len({run.config["data"].get(option) for run in runs})) > 1:
+            return f"{count} {noun}"
+    # A pretrained model brings its own tokenizer, and its loss is per token.
+    models = {run.config["model"]["model"] for run in runs}
+    if len(models) > 1 and any(model.startswith("hf:") for model in models):
+        return "models whose tokenizers may differ"
+    return ""
 
 
 def format_headline(runs: Sequence[Run]) -> str:
@@ -102,22 +122,16 @@ def format_headline(runs: Sequence[Run]) -> str:
     If the runs are not comparable, the headline only counts them.
     """
     scores = find_scores(runs)
-    configs = [run.config for run in runs if run.name in scores.values]
-    if (n_datasets := len({config["data"]["data"] for config in configs})) > 1:
-        return f"{format_count(len(runs), 'run')} on {n_datasets} datasets"
-    # A pretrained model has its own tokens, and its loss is per token.
-    tokenizers = {model if (model := config["model"]["model"]).startswith("hf:") else "" for config in configs}
-    if len(tokenizers) != 1 or len({config["data"].get("target") for config in configs}) > 1:
-        return format_count(len(runs), "run")
-    best = min(scores.values, key=scores.values.__getitem__)
-    return f"Lowest {scores.title}: {scores.format(best)} ({best})"
+    if names := scores.rank():
+        return f"Lowest {scores.title}: {scores.format(names[0])} ({names[0]})"
+    return format_count(len(runs), "run") + (f" on {scores.mismatch}" if scores.mismatch else "")
 
 
 def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
     """Build the summary tiles: number of runs, lowest and highest score, and shortest training time."""
     finished, scores = [run for run in runs if run.summary], find_scores(runs)
     summary_tiles = [Tile("Runs", str(len(runs)), f"{len(finished)} finished")]
-    if names := sorted(scores.values, key=scores.values.__getitem__):
+    if names := scores.rank():
         summary_tiles.append(Tile(f"Lowest {scores.title}", scores.format(names[0]), names[0]))
         summary_tiles.append(Tile(f"Highest {scores.title}", scores.format(names[-1]), names[-1]))
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
@@ -133,7 +147,8 @@ def build_results_section(runs: Sequence[Run]) -> Section:
         series = [Series(scores.title, [*scores.values], [*scores.values.values()], neutral=True)]
         axes = Axis("run"), Axis(scores.title + " (%)" * scores.is_percent, from_zero=True)
         charts.append(build_bar_chart("test-errors", f"{scores.title.capitalize()} per run", "", series, *axes))
-    return Section("results", "Results", (), (*charts, build_results_table(runs)))
+    text = (f"The scores are not ranked, because the runs use {scores.mismatch}.",) if scores.mismatch else ()
+    return Section("results", "Results", text, (*charts, build_results_table(runs)))
 
 
 def build_results_table(runs: Sequence[Run]) -> Table:
