@@ -48,6 +48,9 @@ def get_git_commit(folder: Path) -> str | None:
 
 
 def _version(package: str) -> str | None:
+    # The metadata of PyPI's torch lacks the build, such as +cu130.
+    if version := getattr(sys.modules.get(package), "__version__", None):
+        return str(version)
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
