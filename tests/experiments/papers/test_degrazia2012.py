@@ -154,7 +154,8 @@ def test_figure_1_tables_list_our_errors_and_times_next_to_the_published_ones(fi
 
 
 def test_time_to_convergence_is_the_sum_of_the_training_times_of_all_layers(findings: Findings) -> None:
-    assert ours(findings, "Figure 2a, time") == [(38,), (0.95,)]  # 3 · 2 + 2 · 1 + 6 · 5
+    on_forty = sum([3 * (2 / 40), 2 * (1 / 40), 6 * (5 / 40)])  # 0.95; `sum` rounds differently since Python 3.12
+    assert ours(findings, "Figure 2a, time") == [(38,), (on_forty,)]  # 3 · 2 + 2 · 1 + 6 · 5
     assert ours(findings, "Figure 2b")[:3] == [(6,), (2,), (30,)]
     assert ours(findings, "Figure 2b, epochs")[3:] == [(3,), (2,), (6,)]
     assert "2 of 10 layers reached the limit of 6 epochs" in findings.notes[-1]
