@@ -201,6 +201,26 @@ def test_site_that_ends_early_leaves_the_others_training(coordinator):
     assert list_contributors(first.result(100)) == ["0", "01", "0", "0"]
 
 
+@pytest.mark.parametrize("has_state", [False, True])
+def test_site_that_returns_after_the_end_does_not_train_another_model(has_state, coordinator):
+    states = []
+    stayer = start(train, coordinator, 0)
+    save = at_step(5, lambda replica: states.append(replica.state_dict()))
+    with pytest.raises(Crash):
+        train(coordinator, 1, before_step=join_hooks(save, at_step(6, crash)))
+    finish(stayer, start(train, coordinator, 2))
+    with pytest.raises(CommunicationError, match="has finished at step 16 without this site"):
+        train(coordinator, 1, state=states[0] if has_state else None)
+
+
+def test_coordinator_of_a_finished_job_serves_its_sites_again_or_another_job(coordinator):
+    train(coordinator, 0, min_replicas=1)
+    with pytest.raises(CommunicationError, match="restart the coordinator"):
+        train(coordinator, 1, min_replicas=1)
+    assert list_contributors(train(coordinator, 0, min_replicas=1)) == ["0"] * 4
+    assert list_contributors(train(coordinator, 1, min_replicas=1, every=8)) == ["1"] * 2
+
+
 def test_wait_for_missing_sites_ends_with_an_error(coordinator, monkeypatch):
     monkeypatch.setenv(JOIN_SECONDS, "1")
     with pytest.raises(CommunicationError, match=f"for 1 more site beside 0.*{JOIN_SECONDS}"):

@@ -331,7 +331,7 @@ class Lane:
         if is_member and is_current and job.terms == self._digest:
             self._known = job
             return "member"
-        if job.is_finished and job.last and (self._has_seen_job or is_same_job) and position.round < job.position.round:
+        if job.last and self._has_missed_end(job):
             if is_ending:
                 return "outside"
             raise CommunicationError(
@@ -351,6 +351,16 @@ class Lane:
         else:
             return "outside"
         return "pending"
+
+    def _has_missed_end(self, job: Job) -> bool:
+        """Return whether `job` has finished without this site, which was meant to be part of it."""
+        if not (job.is_finished and job.last and self.position.round < job.position.round):
+            return False
+        if self._has_seen_job or self.position.origin == job.position.origin:
+            return True
+        # Without a saved state, only its settings show a site's job. One that was there at the end wants a new run.
+        was_there = get_name(self._site) in map(get_name, job.last.weights)
+        return self.position.round == 0 and job.terms == self._digest and not was_there
 
     def _claim(self, job: Job) -> None:
         known = self._known if self._known and self._known.position == self.position else None
