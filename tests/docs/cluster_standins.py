@@ -1,6 +1,6 @@
 """Single-machine stand-ins for cluster programs. Run as `python cluster_standins.py NAME ARGUMENTS`.
 
-The local mpirun starts two to four ranks and the local torchrun starts two, regardless of the requested hosts.
+The local mpirun and torchrun start two to four ranks, regardless of the requested hosts.
 """
 
 import os
@@ -38,7 +38,7 @@ def find_command_index(argv: list[str]) -> int:
 
 def count_ranks(options: list[str], program: list[str]) -> int:
     """Return the requested number of ranks, or 2 if it is too large or the program is `anabranch`, which adapts."""
-    match = re.search(r"(?:^|\s)(?:-np?|--ntasks|-c)[= ]?(\d+)", " ".join(options))
+    match = re.search(r"(?:^|\s)(?:-np?|--ntasks|--nproc-per-node|-c)[= ]?(\d+)", " ".join(options))
     return int(match[1]) if match and int(match[1]) <= MAX_RANKS and program[0] != "anabranch" else RANKS
 
 
@@ -68,11 +68,12 @@ def torchrun(argv: list[str]) -> None:
     """Run the real torchrun on this machine. The launcher and its ranks use the sandbox's warm Python."""
     index = find_command_index(argv)
     options, program = argv[:index], argv[index:]
+    ranks = count_ranks(options, program)
     # torchrun itself would add -u, which starts a cold Python. The sandbox's `anabranch` also shortens the run.
     if "--no-python" not in options and program[0] != "anabranch":
         program = ["python", *["-m"] * ("-m" in options), *program]
     program[0] = shutil.which(program[0]) or program[0]
-    local = ["--standalone", "--nproc-per-node", str(RANKS), "--no-python"]
+    local = ["--standalone", "--nproc-per-node", str(ranks), "--no-python"]
     os.execvp("python", ["python", "-m", "torch.distributed.run", *local, *program])
 
 

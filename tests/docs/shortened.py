@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from anabranch.cli.main import main
+from anabranch.utils.launch_info import count_torchrun_ranks
 from anabranch.utils.option_names import standardize_arguments
 
 
@@ -82,6 +83,8 @@ LISTS = {"simulate": ("--workers", (0, -1)), "compare": ("--strategies", (0,))}
 def shorten_command(argv: Sequence[str]) -> list[str]:
     """Return the arguments after `anabranch`, with standard option names and all matching rules applied."""
     if not argv or "--help" in argv:
+        return list(argv)
+    if argv[0] == "doctor" and count_torchrun_ranks():  # there the self-test is the only check
         return list(argv)
     if argv[0] in ("train", "simulate", "compare"):  # `sample --steps` is not an alias of `--defaults`
         argv = standardize_arguments(argv)

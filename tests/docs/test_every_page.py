@@ -39,6 +39,13 @@ def test_code_blocks_declare_a_language(page: str) -> None:
     assert [block.location for block in blocks(page) if not block.language] == []
 
 
+@pytest.mark.parametrize("page", [page for page in pages() if page != "docs/ecosystem.md"])  # it has its own launch
+def test_scripts_that_the_page_runner_only_compiles_are_started_by_a_command(page: str) -> None:
+    commands = " ".join(block.text for block in blocks(page, "sh")).split()
+    compiled = [block for block in blocks(page, "python") if "\n# needs " in block.text]
+    assert [block.location for block in compiled if block.file not in commands] == []
+
+
 @pytest.mark.parametrize("page", pages())
 def test_internal_links_resolve(page: str) -> None:
     targets = [(link.line, link.target) for link in links(page)]

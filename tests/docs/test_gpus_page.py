@@ -1,4 +1,4 @@
-"""docs/gpus.md: the Slurm scripts run, with the CPU in place of a GPU."""
+"""docs/gpus.md: the check and the Slurm scripts run, with the CPU in place of a GPU."""
 
 import json
 
@@ -14,3 +14,9 @@ PAGE = "docs/gpus.md"
 def test_slurm_script_trains_on_two_workers(ran: Ran, run: str, backend: str) -> None:
     summary = json.loads((ran.folder.parent / "scratch/you" / run / "summary.json").read_text())
     assert (summary["world"], summary["workers"]) == (backend, 2)
+
+
+def test_doctor_compares_with_ddp_and_fsdp_under_torchrun(ran: Ran) -> None:
+    output = " ".join(ran.command_results("torchrun")[0].output.split())
+    assert "equals DDP" in output
+    assert "on FSDP2" in output

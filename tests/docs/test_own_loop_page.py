@@ -1,5 +1,7 @@
 """docs/own-loop.md: the converted loop learns on two processes, and the checkpoint example resumes exactly."""
 
+import math
+import re
 import textwrap
 from pathlib import Path
 
@@ -9,7 +11,7 @@ from markdown_pages import texts
 from running import Ran
 
 PAGE = "docs/own-loop.md"
-BEFORE, AFTER, CHECKPOINTS = texts(PAGE, "python")
+BEFORE, AFTER, CHECKPOINTS, _ = texts(PAGE, "python")
 
 
 def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None:
@@ -18,6 +20,12 @@ def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None
     x, y = names["data"].tensors
     assert (model(x).argmax(1) == y).float().mean() > 0.9
     assert not model.weight.equal(names["model"].weight)  # that is the model of the run without a launcher
+
+
+def test_sharded_loop_learns_one_model_on_two_sites_of_two_ranks(ran: Ran) -> None:
+    losses = re.findall(r"test loss (\d\.\d{4})", ran.command_results("torchrun")[-1].output)
+    assert losses == 4 * losses[:1]
+    assert float(losses[0]) < math.log(2) / 3
 
 
 def test_checkpoint_example_resumes_exactly_in_mid_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
