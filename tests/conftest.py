@@ -52,6 +52,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             fixtures = set(item.fixturenames) - (item.callspec.params.keys() if hasattr(item, "callspec") else set())
             by_fixture = next((tier for name, tier in TIER_OF_FIXTURE.items() if name in fixtures), "fast")
             item.add_marker(TIER_OF_FOLDER.get(item.path.parent.name, by_fixture))
+    # The smoke tests are the longest file of the fast tier. If they came last, the other worker would be idle.
+    items.sort(key=lambda item: item.path.name != "test_smoke.py")
 
 
 @pytest.fixture(scope="module", autouse=True)
