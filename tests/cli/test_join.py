@@ -111,7 +111,7 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     a, b = (launcher.start(name, *command.split(), "--site", name, "--out", name) for name in "ab")
     wait_until(lambda: len(folders["b"].read_membership()) > 1, 120)
     b.kill()
-    launcher.await_text("a", "Waiting for 1 more site beside a.")
+    launcher.await_text("a", "Waiting for 1 more site beside a. Site b has left, because")
     launcher.await_text("coordinator", "b has left or failed")
     b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
     assert b.wait(200) == 0, launcher.read("b")

@@ -75,7 +75,11 @@ def test_training_reports_throughput_as_a_fraction_of_peak_matmul_speed(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)
-    assert train(write_data(tmp_path), tmp_path / "run", "--workers", "2") == 0
+    assert train(write_data(tmp_path), tmp_path / "brief", "--workers", "2") == 0
+    brief = capsys.readouterr().out
+    assert "of peak matmul speed" in brief
+    assert "GFLOP/s" not in brief
+    assert train(write_data(tmp_path), tmp_path / "run", "--workers", "2", "--verbose") == 0
     tasks = summary(tmp_path / "run")["tasks"]
     assert all(
         task["fraction_of_limit"]

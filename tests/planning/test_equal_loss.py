@@ -92,6 +92,8 @@ def test_search_leads_with_the_strategy_that_reaches_equal_loss_first(bandwidth,
     assert f"{plan.rows[0].strategy} reaches equal loss first" in " ".join(str(plan).split())
     for name in ("allreduce", "allreduce --compress powersgd", "diloco", "streaming-diloco"):  # the rows of 0.2
         assert plan[name].total_seconds
+    assert plan["streaming-diloco"].strategy.endswith("--compress fp4")
+    assert f"# commands for {plan.rows[0].strategy}\n" in str(plan)
 
 
 def test_plan_states_the_uncertainty_of_the_loss_and_a_default_codec():

@@ -93,3 +93,20 @@ def test_time_left_ignores_the_steps_that_a_site_has_missed(kind, expected, max_
     display.on_epoch(Epoch("training", 45, "loss", 1.0, 1.0, 20, 0.1, 0.0, steps=900))
     display.close()
     assert re.search(expected, stream.getvalue())
+
+
+def test_time_left_ignores_a_wait_for_a_missing_site(monkeypatch):
+    now, stream = 0.0, io.StringIO()
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now))
+    display = PlainDisplay(Console(file=stream, width=80))
+    display.tokens = SimpleNamespace(length=64, workers=1)
+    display.on_task_begin(TaskInfo("training", 1, 100, max_steps=100))
+    for index in range(50):
+        if index == 30:
+            display.exclude_wait()
+            now += 600
+        now += 1
+        display.on_step("training", Step(index, 0, 1.0, 1))
+    lines = re.findall(r"step (\d+)/100, .* (\d+) s left", stream.getvalue())
+    assert int(lines[-1][0]) > 40
+    assert all(int(step) + int(left) == 100 for step, left in lines)

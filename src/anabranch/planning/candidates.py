@@ -30,7 +30,8 @@ SEARCHED = (
         for period in PERIODS
         for codec in CODECS
     ),
-    tuple(f"streaming-diloco --every {period}" for period in PERIODS),  # Its default is the smallest codec.
+    # fp4 is its default. Without it in the name, the row would look uncompressed beside the others.
+    tuple(f"streaming-diloco --every {period} --compress fp4" for period in PERIODS),
 )
 """The variants of each row of a plan without given strategies, the most cautious first."""
 SGD = Rule("sgd")

@@ -48,7 +48,7 @@ def format_commands(row: PlanRow | None) -> list[str]:
         place = "on a machine that all sites can reach" if name == "coordinator" else name.replace("site-", "at site ")
         nodes = ", on each node, with FIRST_NODE set to the first" * ("--nnodes" in command)
         lines += [f"# {'to train' if name == 'train' else place}{nodes}", *wrap_command(command, COLUMNS - 2)]
-    return lines
+    return [*wrap_lines(f"commands for {row.strategy}", COLUMNS, "# ", rest="# "), *lines] if row and lines else []
 
 
 def make_loss_table(plan: PlanFigures) -> tuple[list[str], list[list[str]]]:

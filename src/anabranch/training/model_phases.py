@@ -344,7 +344,7 @@ class ModelPhases(ResolvedPhases):
             warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)
         join = None
         if run.config.parallel.join is not None:
-            site = Site(run, self._workload.folder, self._ranks, self._replica, journal)
+            site = Site(run, self._workload.folder, self._ranks, self._replica, journal, self._workload.display)
             join, plan = (
                 partial(site.train, plan.strategy, network, name),
                 replace(plan, seed=site.derive_seed(plan.seed)),

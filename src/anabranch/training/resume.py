@@ -203,8 +203,10 @@ def recover_checkpoints(directory: RunDirectory) -> None:
         with directory.lock():
             set_aside_damaged(directory.checkpoints)
     if not list_checkpoints(directory.checkpoints):
-        unless = ", unless another site has the job's state" * directory.membership.is_file()
-        notice(f"The run in {directory.path} has no checkpoint, so training starts again from the beginning{unless}.")
+        outcome = "training starts again from the beginning"
+        if directory.membership.is_file():
+            outcome = "this site takes the state of another. If none has one, training starts again"
+        notice(f"The run in {directory.path} has no checkpoint, so {outcome}.")
 
 
 def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:

@@ -26,6 +26,7 @@ from anabranch.strategies.base import iter_steps
 from anabranch.strategies.site_terms import describe_module, describe_strategy
 from anabranch.strategies.sites import Sites, list_buffers
 from anabranch.strategies.task import keep_last_edits
+from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS
 from anabranch.training.journal import RunJournal
@@ -62,6 +63,7 @@ class Site:
     ranks: Communicator
     replica: ModelReplica
     journal: RunJournal
+    display: Display
 
     @property
     def _name(self) -> str:
@@ -82,6 +84,10 @@ class Site:
             membership = undo.enter_context(closing(self._join(strategy, network, task)))
             sites = Sites(membership, partial(list_buffers, network), undo, len(task.shard))
 
+            def begin_wait() -> None:
+                self.display.exclude_wait()
+                sites.save(comm)
+
             def check_stop() -> None:
                 if signal_number := journal.stop_signal():
                     sites.save(comm)
@@ -92,7 +98,7 @@ class Site:
                 for _ in iter_steps(strategy, task, comm):
                     pass
 
-            membership.hooks = Hooks(partial(sites.save, comm), check_stop)
+            membership.hooks = Hooks(begin_wait, check_stop)
             while received := sites.catch_new_state(run_strategy):
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)

@@ -177,7 +177,8 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         wrap_lines(f"MFU {summary['mfu']:.1%} of {format_mfu_peak(summary)}", COLUMNS) if summary.get("mfu") else []
     )
     if is_detailed:
-        speeds = [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
+        tasks = summary["tasks"]
+        speeds = [f"  {task['task']:<22} {line}" for task in tasks for line in _format_speed(task, verbose=verbose)]
         lines += speeds if verbose or len(speeds) > 1 else []  # A single line would repeat the total.
     lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]
     lines += [line for task in summary["tasks"] for line in _format_traffic(task)]
@@ -310,16 +311,14 @@ def _format_failures(traffic: dict[str, Any]) -> str:
     return "".join(f", {part}" for part in parts if part)
 
 
-def _format_speed(task: dict[str, Any]) -> list[str]:
-    """Format a task's throughput. If its peak was measured, add the rates of operations on a second line."""
+def _format_speed(task: dict[str, Any], *, verbose: bool) -> list[str]:
+    """Format a task's throughput and its share of the peak, if measured. `verbose` adds the rates of operations."""
     rate = f"{format_throughput(task['samples_per_second'] or 0.0)} samples/s"
     if task.get("peak_gflop_per_second") is None or task["fraction_of_limit"] is None:
         return [rate]
     executed, peak, dense = (_format_rate(task[f"{kind}gflop_per_second"]) for kind in ("executed_", "peak_", ""))
-    return [
-        f"{rate}, {task['fraction_of_limit']:.0%} of peak matmul speed",
-        f"{executed} of {peak} GFLOP/s, {dense} counting skipped zeros",
-    ]
+    operations = f"{executed} of {peak} GFLOP/s, {dense} counting skipped zeros"
+    return [f"{rate}, {task['fraction_of_limit']:.0%} of peak matmul speed", *[operations] * verbose]
 
 
 def _format_rate(gflops: float) -> str:

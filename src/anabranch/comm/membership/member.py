@@ -17,7 +17,7 @@ from anabranch.comm.base import Communicator, Op
 from anabranch.comm.membership.group import run_in_background
 from anabranch.comm.membership.job import REGULAR, SITE_NAME, Arrival, Position, get_name
 from anabranch.comm.membership.lane import Committed, Lane, Proposal, Received, SiteSettings
-from anabranch.comm.processes import load_backend, read_join_seconds, sharing_errors
+from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
@@ -253,11 +253,12 @@ class Membership:
         if level > self._wait_level:
             self._wait_level, missing = level, self.lane.hindrance or "the other sites"
             if level == 1:
-                self._say(f"Waiting for {missing}.")
+                self._say(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if saves:
                     self.hooks.save()
             elif self.settings.lane == 0:
-                notice(escape_unprintable(f"Still waiting for {missing}."))
+                limit = f"The wait ends with an error after {read_join_seconds():,.0f} s ({JOIN_SECONDS})."
+                notice(escape_unprintable(f"Still waiting for {missing}. {limit}"))
         if is_hindered or may_stop:
             self.hooks.check_stop()
 
@@ -273,6 +274,14 @@ class Membership:
             self._say(text)
         self._log("join", step=received.steps, source=donor, seconds=round(received.seconds, 3))
         return Rejoined(received.steps, received.tensors)
+
+    def _describe_departures(self) -> list[str]:
+        """Return a sentence for each site that has been dropped since the last round, and has not returned."""
+        if (job := self.lane.board.job) is None:
+            return []
+        present = {self.name, *map(get_name, job.members)}
+        reasons = {get_name(member): reason for member, reason in job.dropped.items()}
+        return [f"Site {name} has left, because {reason}." for name, reason in reasons.items() if name not in present]
 
     def _describe_others(self) -> str:
         return format_name_list([name for name in self._members if name != self.name]) or "no other site"

@@ -107,6 +107,9 @@ class Display(Callback):
     def print_status(self, text: str) -> None:
         """Print a status line."""
 
+    def exclude_wait(self) -> None:
+        """Leave the current step, which waits for a missing site, out of the estimate of the time left."""
+
     def activate(self) -> "Display":
         """Return the progress display to use when this rank replaces a failed rank 0."""
         return self
@@ -202,10 +205,15 @@ class PlainDisplay(Display):
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
         # An epoch of a language model may take days. Its line says more than a step's, so it has the priority.
         self._next_step, self._has_step_lines = self._next + self.pause, False
+        self._has_waited = False
+
+    def exclude_wait(self) -> None:
+        self._has_waited = True
 
     def on_step(self, task: str, step: Step) -> None:
-        if self.is_site and step.index > self._steps:
-            self._first_step, self._began = step.index + 1, time.monotonic()
+        if self._has_waited or (self.is_site and step.index > self._steps):
+            self._first_step, self._began, self._has_waited = step.index + 1, time.monotonic(), False
+            self._next = self._next_step = self._began + self.pause  # The new estimate needs some steps first.
         self._steps = step.index + 1
         if not (self.tokens and self.tokens.workers):
             return
