@@ -34,7 +34,7 @@ def build_plan_page(folder: Path) -> Page:
     try:
         headline = table.describe_best(plan).removesuffix(".")
         setting = f"{'. '.join(table.describe_setting(plan))}."
-        lede = " ".join(filter(None, (setting, table.describe_penalty(plan), table.describe_alternative(plan))))
+        lede = " ".join(filter(None, (table.describe_penalty(plan), table.describe_alternative(plan), setting)))
         sections = (
             _build_table_section(plan),
             _build_bandwidth_section(plan),

@@ -147,7 +147,7 @@ def test_report_says_validation_error_when_run_used_a_validation_set(run: Path, 
     assert chart(page, "Validation error vs. time").numbers.heads[1] == "validation error (%)"
     assert section(page, "mistakes").text[0].startswith("Of 18 validation examples")
     both = build_multi_run_page(read_runs([run, write_run(tmp_path / "other")]))
-    assert both.verdict == "Lowest held-out error: 16.67% (run)"
+    assert both.verdict == "Lowest held-out error: 16.67% (2 runs)"
 
 
 def test_unsupervised_run_report_shows_reconstruction_error(run: Path) -> None:
@@ -281,7 +281,7 @@ def test_multi_run_report_lists_each_run_once_and_shows_differing_options(tmp_pa
     runs = read_runs([first, second, first, sweep])
     assert [run.name for run in runs] == ["a", "b", "workers-1", "workers-4"]
     page = build_multi_run_page(runs)
-    assert page.verdict == "Lowest test error: 16.67% (a)"
+    assert page.verdict == "Lowest test error: 16.67% (4 runs)"
     assert len(part(page, "Results per run").rows) == 4  # type: ignore[union-attr]
     differing = section(page, "options").parts[0]
     assert [row[0] for row in differing.rows] == ["--strategy"]  # type: ignore[union-attr]
@@ -289,6 +289,17 @@ def test_multi_run_report_lists_each_run_once_and_shows_differing_options(tmp_pa
     assert build_multi_run_page(runs[:1]).sections[-1].text == ("All runs have the same options.",)
     with pytest.raises(UsageError, match=f"No training run was found in {tmp_path}"):
         read_runs([first, tmp_path])
+
+
+def test_runs_within_one_epoch_are_compared_by_step_and_the_best_is_named(tmp_path: Path) -> None:
+    folders = [write_run(tmp_path / name) for name in "abc"]
+    (folders[1] / "summary.json").write_text(json.dumps(summary(0.1)))
+    runs = read_runs(folders)
+    page = build_multi_run_page([replace(run, epochs=run.epochs[-1:]) for run in runs])
+    assert page.verdict == "Lowest test error: 10.00% (b)"
+    curves = chart(page, "Minibatch loss").figure["data"]
+    assert [(curve["name"], len(curve["x"])) for curve in curves] == [("a", 6), ("b", 6), ("c", 6)]  # no pretraining
+    assert "Loss (fine-tuning) per epoch" not in [each.title for each in section(page, "learning").parts]
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,13 @@ def build_learning_section(runs: Sequence[Run]) -> Section:
     # For a single run, the chart of the held-out loss also has the training loss.
     losses = [line for run in runs for line in run.epochs if line["quantity"] == "loss"]
     has_training_loss = len(runs) == 1 and all("test_loss" in line for line in losses)
+    # A language model often trains for less than an epoch, and a single point says less than the chart by step.
+    has_only_steps = all(run.steps and len(run.epochs) == 1 for run in runs)
     charts = [
         *build_likelihood_charts(runs),
         *build_test_error_charts(runs),
         *build_loss_charts(runs),
-        *build_epoch_charts(runs, omit="loss" if has_training_loss else ""),
+        *([] if has_only_steps else build_epoch_charts(runs, omit="loss" if has_training_loss else "")),
         *build_metric_charts(runs),
         *build_step_charts(runs),
     ]
@@ -233,19 +235,19 @@ def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def build_step_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the minibatch loss and the gradient norm by step. Return an empty list unless there is exactly one run."""
-    if len(runs) != 1:
-        return []
+    """Plot the minibatch loss and the gradient norm by step: of each task of one run, or of each of several runs."""
     loss_note = "Loss on the first rank, averaged into at most 100 points per task."
     norm_note = "Norm on the first worker, before clipping. Each of at most 100 points is the maximum of its steps."
     charts = []
     for key, title, note, quantity, curves in (
-        ("steps", "Minibatch loss", loss_note, "loss", runs[0].steps),
-        ("gradient-norm", "Gradient norm", norm_note, "gradient norm", runs[0].gradient_norms),
+        ("steps", "Minibatch loss", loss_note, "loss", [run.steps for run in runs]),
+        ("gradient-norm", "Gradient norm", norm_note, "gradient norm", [run.gradient_norms for run in runs]),
     ):
         series = [
-            Series(task, [step for step, _ in points], [value for _, value in points], markers=False)
-            for task, points in curves.items()
+            Series(task if len(runs) == 1 else run.name, [x for x, _ in points], [y for _, y in points], markers=False)
+            for run, by_task in zip(runs, curves, strict=True)
+            for task, points in by_task.items()
+            if len(runs) == 1 or not task.startswith("layer ")  # Pretraining measures another quantity.
         ]
         if series:
             axes = Axis("training step"), Axis(quantity, log=suits_log_axis(series))

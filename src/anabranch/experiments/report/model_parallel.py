@@ -53,7 +53,11 @@ def build_tiles(best: Json) -> tuple[Tile, ...]:
         Tile("Replicas", format_value(best["replicas"]), "of the model"),
         Tile("Ranks", format_value(best["ranks"]), "per replica"),
         Tile("Step time", format_duration(best["step"]), "within a replica"),
-        Tile("Gradient averaging", format_duration(best["exchange"]), "across replicas"),
+        Tile(
+            "Gradient averaging",
+            format_duration(best["exchange"]) if best["replicas"] > 1 else "none",
+            "across replicas",
+        ),
         Tile("Parameters", format_value(best["parameters"]), "in the largest shard"),
     )
 

@@ -45,6 +45,11 @@ class Scores:
         """Format the score of the run `name`."""
         return f"{self.values[name]:.2f}%" if self.is_percent else format_value(self.values[name])
 
+    def name_holder(self, name: str) -> str:
+        """Return `name`, or the number of runs that share its score, as the sites of one job do."""
+        count = sum(value == self.values[name] for value in self.values.values())
+        return name if count == 1 else f"{count} runs"
+
 
 def read_runs(folders: Sequence[Path]) -> list[Run]:
     """Read the runs in `folders`. A simulation directory contributes all of its runs."""
@@ -60,7 +65,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
                 f"No training run was found in {folder}. To report on several directories, pass only run "
                 "directories of anabranch train or anabranch simulate."
             )
-    return [read_run(path, name, steps=False) for path, name in zip(paths, make_unique_names(paths), strict=True)]
+    return [read_run(path, name) for path, name in zip(paths, make_unique_names(paths), strict=True)]
 
 
 def make_unique_names(paths: Sequence[Path]) -> list[str]:
@@ -123,7 +128,7 @@ def format_headline(runs: Sequence[Run]) -> str:
     """
     scores = find_scores(runs)
     if names := scores.rank():
-        return f"Lowest {scores.title}: {scores.format(names[0])} ({names[0]})"
+        return f"Lowest {scores.title}: {scores.format(names[0])} ({scores.name_holder(names[0])})"
     return format_count(len(runs), "run") + (f" on {scores.mismatch}" if scores.mismatch else "")
 
 
@@ -132,8 +137,8 @@ def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
     finished, scores = [run for run in runs if run.summary], find_scores(runs)
     summary_tiles = [Tile("Runs", str(len(runs)), f"{len(finished)} finished")]
     if names := scores.rank():
-        summary_tiles.append(Tile(f"Lowest {scores.title}", scores.format(names[0]), names[0]))
-        summary_tiles.append(Tile(f"Highest {scores.title}", scores.format(names[-1]), names[-1]))
+        for word, name in (("Lowest", names[0]), ("Highest", names[-1])):
+            summary_tiles.append(Tile(f"{word} {scores.title}", scores.format(name), scores.name_holder(name)))
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
     if fastest:
         summary_tiles.append(Tile("Shortest training time", format_duration(fastest[0]), fastest[1]))
