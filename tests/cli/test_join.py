@@ -74,7 +74,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     wait_until(lambda: len(folders["b"].read_membership()) > 3, 120)
     for process in list_processes(b):
         os.kill(process, signal.SIGKILL)
-    launcher.await_text("a", "Waiting for 1 more site beside a.")
+    launcher.await_text("a", "Waiting for 1 more site besides a.")
     launcher.await_text("coordinator", "waits for 1 more to join")
     wait_until(lambda: folders["a"].find_newest_model())
     committed = folders["a"].read_membership()[-1]
@@ -111,7 +111,7 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     a, b = (launcher.start(name, *command.split(), "--site", name, "--out", name) for name in "ab")
     wait_until(lambda: len(folders["b"].read_membership()) > 1, 120)
     b.kill()
-    launcher.await_text("a", "Waiting for 1 more site beside a. Site b has left, because")
+    launcher.await_text("a", "Waiting for 1 more site besides a. Site b has left, because")
     launcher.await_text("coordinator", "b has left or failed")
     b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
     assert b.wait(200) == 0, launcher.read("b")

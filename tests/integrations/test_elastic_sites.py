@@ -223,7 +223,7 @@ def test_coordinator_of_a_finished_job_serves_its_sites_again_or_another_job(coo
 
 def test_wait_for_missing_sites_ends_with_an_error(coordinator, monkeypatch):
     monkeypatch.setenv(JOIN_SECONDS, "1")
-    with pytest.raises(CommunicationError, match=f"for 1 more site beside 0.*{JOIN_SECONDS}"):
+    with pytest.raises(CommunicationError, match=f"for 1 more site besides 0.*{JOIN_SECONDS}"):
         train(coordinator, 0)
     coordinator.stop()
     with pytest.raises(UsageError, match="has not answered"):

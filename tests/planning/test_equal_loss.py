@@ -63,7 +63,7 @@ def test_longer_period_costs_loss_and_hours_follow_the_time_to_equal_loss():
 @pytest.mark.parametrize(
     ("strategy", "options", "reason"),
     [
-        ("diloco", {}, "periods of 30 to 100"),
+        ("diloco", {}, "periods of 30 to 100 steps (published runs with periods of 500 to 1,000 lost up to 17%)"),
         ("diloco --every 30", {"model": "20M"}, "35M to 10B"),
         ("diloco --every 30", {"sites": 16}, "up to 8 workers"),
         ("diloco --every 30", {"tokens": "1B"}, "tokens per parameter"),

@@ -88,7 +88,7 @@ def _listen(text: str) -> socket.socket:
 def _watch(board: Board, stopped: threading.Event) -> None:
     """Print the sites whenever their situation changes, and now and then while they make progress."""
     attempt, waits_since, printed, printed_at = "", 0.0, None, 0.0
-    members, lost = set[str](), set[str]()
+    members, lost, dropped = set[str](), set[str](), set[str]()
     while not stopped.wait(_REFRESH_SECONDS):
         if (job := board.job) is None or not job.attempt:
             continue
@@ -96,10 +96,11 @@ def _watch(board: Board, stopped: threading.Event) -> None:
         if job.attempt != attempt or not job.arrivals:
             attempt, waits_since = job.attempt, now
         rows = describe_sites(job, board.pulses, is_held_up=now - waits_since > _LONG_WAIT_SECONDS)
-        # The job forgets a lost site after one round, which can pass between two looks.
-        lost |= members | set(map(get_name, job.dropped))
+        # The job forgets a lost site after one round, which can pass between two looks. A drop counts only once,
+        # because a site that has returned has no row for a moment while it is admitted.
+        lost |= members | set(map(get_name, job.dropped.keys() - dropped))
         lost = set() if job.is_finished else lost - {name for name, *_ in rows}
-        members = set(map(get_name, job.members))
+        members, dropped = set(map(get_name, job.members)), set(job.dropped)
         rows += [(name, "", "has left or failed") for name in sorted(lost)]
         title = f"round {job.position.round:,}, {format_count(len(job.ready), 'site')}"
         lines = [f"  {name:<16} {step:<16} {activity}" for name, step, activity in rows]

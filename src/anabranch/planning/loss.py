@@ -78,7 +78,9 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, t
         "an outer step with Nesterov momentum": strategy.outer_optimizer is None and strategy.outer_momentum,
     }
     if exceeded := [limit for limit, holds in limits.items() if not holds]:
-        return LossCost(gap=f"the published losses cover only {' and '.join(exceeded)}")
+        # The figure is in docs/validation.md.
+        risk = " (published runs with periods of 500 to 1,000 lost up to 17%)" * (period > PERIODS[-1])
+        return LossCost(gap=f"the fitted law covers only {' and '.join(exceeded)}{risk}")
     penalty = compute_penalty(size, workers, period)
     low, factor, high = (compute_token_factor(size, tokens, penalty + side * MARGIN) for side in (-1, 0, 1))
     return LossCost(penalty, factor, (low, high))

@@ -14,7 +14,7 @@ Plan, compare and run distributed training of PyTorch models.
   anabranch predict       predict classes or values for new data
   anabranch evaluate      evaluate a trained model on its test set or other data
   anabranch sample        generate images (DBN) or text (language model)
-  anabranch export        export a trained model for plain PyTorch or as ONNX
+  anabranch export        export a model for PyTorch, transformers or ONNX
   anabranch runs          list runs; --clean deletes unneeded checkpoints
   anabranch report        write an HTML report for one or more runs
   anabranch simulate      measure scaling on 1, 2, 4, … simulated workers
@@ -61,6 +61,7 @@ Train a model and evaluate it.
   --device NAME    cpu or cuda
   --out DIR        run directory, for `anabranch predict` and other commands
   --resume DIR     resume a run that was stopped or killed
+  --join ADDRESS   train as one site of a job, with its coordinator there
 
 Examples:
   anabranch train houses.csv --target price --out runs/houses
@@ -69,7 +70,7 @@ Examples:
       --workers 2 --backend torch
   mpirun -n 4 anabranch train mnist --model mlp
 
-More: anabranch train --help, or --help TOPIC, such as diloco, data or all
+More: anabranch train --help, or --help TOPIC, such as diloco, sites or all
 """,
     "simulate": """\
 usage: anabranch simulate [DATA] [OPTIONS]
@@ -274,10 +275,11 @@ Export a trained model so that it runs without Anabranch.
 
   RUN            directory that `anabranch train` wrote
   --format NAME  safetensors or onnx
-  --out FILE     file to write, by default in the run directory
+  --out PATH     file or folder to write, by default in the run directory
 
 Examples:
   anabranch export RUN                 a state dict, and the code that loads it
+  anabranch export RUN --out trained   of a transformer: for from_pretrained
   anabranch export RUN --format onnx   an ONNX model
 
 More: anabranch export --help

@@ -433,7 +433,7 @@ class Lane:
     def miss_sites(self, job: Job, missing: int) -> None:
         """Tell the user and the coordinator how many more sites `job` needs."""
         names = format_name_list([get_name(member) for member in job.ready])
-        self.hindrance = f"{format_count(missing, 'more site')} beside {names}" if missing else ""
+        self.hindrance = f"{format_count(missing, 'more site')} besides {names}" if missing else ""
         if missing != self.board.status.get("missing"):
             self.tell(missing=missing)
 

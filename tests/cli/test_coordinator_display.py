@@ -1,0 +1,30 @@
+"""What `anabranch coordinator` prints for a sequence of states, including some that last only for a moment."""
+
+from types import SimpleNamespace
+
+from anabranch.cli.coordinator import _watch
+from anabranch.comm.membership.board import Pulse
+from anabranch.comm.membership.job import Job
+
+
+def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
+    alone = Job(attempt="2", members=["a#1"], dropped={"b#1": "its process exited"}, roster=["a#1#0", "b#2#0"])
+    states = [
+        (Job(attempt="1", members=["a#1", "b#1"]), {}),
+        (alone, {}),
+        (alone, {"b#2#0": Pulse({"waits": "terms"})}),
+        (alone, {}),  # between waiting and membership
+        (Job(attempt="3", members=["a#1", "b#2"]), {}),
+        (Job(attempt="4", members=["a#1"]), {}),
+    ]
+    board = SimpleNamespace()
+
+    def wait(_seconds):
+        if not states:
+            return True
+        board.job, board.pulses = states.pop(0)
+        return False
+
+    _watch(board, SimpleNamespace(wait=wait))
+    shown = [line.split(maxsplit=1)[1] for line in capsys.readouterr().out.splitlines() if line.startswith("  b ")]
+    assert shown == ["trains", "has left or failed", "waits to be admitted", "trains", "has left or failed"]
