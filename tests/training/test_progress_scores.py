@@ -99,8 +99,9 @@ def test_time_left_ignores_a_wait_for_a_missing_site(monkeypatch):
     now, stream = 0.0, io.StringIO()
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now))
     display = PlainDisplay(Console(file=stream, width=80))
-    display.tokens = SimpleNamespace(length=64, workers=1)
+    display.tokens, display.is_site = SimpleNamespace(length=64, workers=1), True
     display.on_task_begin(TaskInfo("training", 1, 100, max_steps=100))
+    now += 300  # until the other site has started
     for index in range(50):
         if index == 30:
             display.exclude_wait()

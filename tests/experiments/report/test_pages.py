@@ -26,6 +26,7 @@ from anabranch.api.report.page import Chart, Page, Part, Section, Table
 from anabranch.api.report.records import bin_losses, read_run
 from anabranch.api.report.sections import build_staleness_charts, build_task_time_chart
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.experiments.report.model_parallel import build_tiles
 from anabranch.experiments.report.multi_run import build_multi_run_page, make_unique_names, read_runs
 from anabranch.experiments.report.render import build_page
 from anabranch.simulation.charts import staleness_bins
@@ -408,3 +409,9 @@ def test_report_of_a_site_shows_the_steps_and_rounds_of_its_job(run):
     page = build_page(run)
     assert "all took part in 2 of 5 rounds, and this one missed 3" in page.lede
     assert chart(page, "Contributors").figure["layout"]["yaxis"]["ticktext"] == names
+
+
+@pytest.mark.parametrize(("replicas", "shown"), [(1, "none"), (2, "1.00 µs")])
+def test_single_replica_has_no_time_for_gradient_averaging(replicas: int, shown: str) -> None:
+    tiles = build_tiles({"replicas": replicas, "ranks": 4, "step": 0.03, "exchange": 1e-6, "parameters": 1000})
+    assert tiles[3].value == shown

@@ -257,7 +257,7 @@ class Membership:
                 if saves:
                     self.hooks.save()
             elif self.settings.lane == 0:
-                limit = f"The wait ends with an error after {read_join_seconds():,.0f} s ({JOIN_SECONDS})."
+                limit = f"After {read_join_seconds():,.0f} s without progress, this is an error ({JOIN_SECONDS})."
                 notice(escape_unprintable(f"Still waiting for {missing}. {limit}"))
         if is_hindered or may_stop:
             self.hooks.check_stop()

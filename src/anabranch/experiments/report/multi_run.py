@@ -45,7 +45,7 @@ class Scores:
         """Format the score of the run `name`."""
         return f"{self.values[name]:.2f}%" if self.is_percent else format_value(self.values[name])
 
-    def name_holder(self, name: str) -> str:
+    def format_name(self, name: str) -> str:
         """Return `name`, or the number of runs that share its score, as the sites of one job do."""
         count = sum(value == self.values[name] for value in self.values.values())
         return name if count == 1 else f"{count} runs"
@@ -128,7 +128,7 @@ def format_headline(runs: Sequence[Run]) -> str:
     """
     scores = find_scores(runs)
     if names := scores.rank():
-        return f"Lowest {scores.title}: {scores.format(names[0])} ({scores.name_holder(names[0])})"
+        return f"Lowest {scores.title}: {scores.format(names[0])} ({scores.format_name(names[0])})"
     return format_count(len(runs), "run") + (f" on {scores.mismatch}" if scores.mismatch else "")
 
 
@@ -138,7 +138,7 @@ def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
     summary_tiles = [Tile("Runs", str(len(runs)), f"{len(finished)} finished")]
     if names := scores.rank():
         for word, name in (("Lowest", names[0]), ("Highest", names[-1])):
-            summary_tiles.append(Tile(f"{word} {scores.title}", scores.format(name), scores.name_holder(name)))
+            summary_tiles.append(Tile(f"{word} {scores.title}", scores.format(name), scores.format_name(name)))
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
     if fastest:
         summary_tiles.append(Tile("Shortest training time", format_duration(fastest[0]), fastest[1]))

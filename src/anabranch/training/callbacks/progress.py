@@ -205,7 +205,7 @@ class PlainDisplay(Display):
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
         # An epoch of a language model may take days. Its line says more than a step's, so it has the priority.
         self._next_step, self._has_step_lines = self._next + self.pause, False
-        self._has_waited = False
+        self._has_waited = self.is_site  # Its first step waits until the other sites have started.
 
     def exclude_wait(self) -> None:
         self._has_waited = True
