@@ -1,5 +1,8 @@
 """The end of a torch.distributed session."""
 
+import json
+from pathlib import Path
+
 import pytest
 from torch_ranks import run_torch
 
@@ -67,3 +70,14 @@ def test_ranks_of_a_command_stop_gloo_workers_before_the_interpreter_exits(tmp_p
     result = run_torch(2, [str(tmp_path / "script.py")], tmp_path, seconds=60)
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.count("stopped 4") == 2
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_rank_that_is_slow_to_connect_gets_the_error_of_one_that_fails_at_once(tmp_path, ranks):
+    done = run_torch(ranks, [str(Path(__file__).with_name("slow_connection_ranks.py")), str(tmp_path)], tmp_path)
+    assert done.returncode == 0, done.stderr
+    for rank in range(ranks):
+        cases = json.loads((tmp_path / f"{rank}.json").read_text())
+        causes = {name: {error.split(" (rank")[0] for error in errors} for name, errors in cases.items()}
+        assert causes == {name: {"UsageError: The cause."} for name in ("session", "split", "barrier", "mesh")}

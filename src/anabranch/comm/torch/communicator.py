@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
@@ -36,7 +36,7 @@ from anabranch.comm.torch.group import (
     run_rendezvous,
 )
 from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
-from anabranch.errors import ReceiveTimeout, Unsupported, flag
+from anabranch.errors import RankFailed, ReceiveTimeout, Unsupported, flag
 
 if TYPE_CHECKING:
     from anabranch.comm.torch.link import GlooLink
@@ -181,6 +181,10 @@ class TorchCommunicator:
             self._reducer = GlooReducer(self._group)
             self._link = self._open_link()
             self._nodes = NodeReducers(self, self._link or GlooChannel(self._group), slow_messages=True)
+            # If a rank failed while another was still connecting, that one would blame the network. A rank can
+            # still fail before this one has left the barrier, and then the next operation raises its error.
+            with suppress(RankFailed):
+                self.barrier()
 
     @_translate_errors
     def _open_link(self) -> "GlooLink | None":
@@ -195,9 +199,7 @@ class TorchCommunicator:
 
         assert process.rendezvous is not None
         group = make_group(process.rendezvous, f"{self._name} link", self.rank, self.size, connections)
-        link = GlooLink(group, connections, float(longest), process.meter)
-        self._group.barrier().wait()  # An error of the first rank to leave could not yet be reported to the others.
-        return link
+        return GlooLink(group, connections, float(longest), process.meter)
 
     @property
     def nodes(self) -> list[int]:

@@ -29,6 +29,7 @@ def open_worker_mesh(world: Communicator, worker: Communicator, device: torch.de
     backend = "gloo" if device.type == "cpu" else LIBRARIES[device.type].name
     group = _add_groups(world, worker, backend) if dist.is_initialized() else _start_default_group(worker, backend)
     try:
+        worker.barrier()  # If a rank failed while another was still connecting, that one would blame the network.
         # Torch's caches would take a later mesh of the same ranks and name for this one, whose group is then gone.
         yield DeviceMesh.from_group(group, device.type, mesh_dim_names=(f"anabranch-{next(_MESH_NUMBERS)}",))
     except RuntimeError as error:
