@@ -69,24 +69,33 @@ def test_simulated_backend_refuses_what_real_processes_would(strategy, folder, t
     assert "needs the full model" in " ".join(capsys.readouterr().err.split())
 
 
-@pytest.mark.usefixtures("warm_python")
-def test_stopped_run_resumes_on_any_number_of_processes(folder, tmp_path):
-    start = ["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", "torch", "--eval-every", "3"]
-    stopped = tmp_path / "stopped"
-    command = [sys.executable, "-m", "anabranch", *start, "--checkpoint-seconds", "0", "--out", stopped]
+def make_command(folder):
+    return ["train", str(folder / "tokens.npy"), *RUN, *FSDP, "--backend", "torch", "--eval-every", "3"]
+
+
+@pytest.fixture(scope="module")
+def stopped(folder, warm_python):
+    """A sharded run that was interrupted after its first checkpoint."""
+    run = folder / "stopped"
+    command = [sys.executable, "-m", "anabranch", *make_command(folder), "--checkpoint-seconds", "0", "--out", run]
     with subprocess.Popen(command) as process:
-        while process.poll() is None and not list_checkpoints(stopped / "checkpoints"):
+        while process.poll() is None and not list_checkpoints(run / "checkpoints"):
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)
     assert process.returncode == 130
-    for name, options in {
-        "same": [],
-        "one": ["--model-parallel", "1"],
-        "three": ["--model-parallel", "3"],
-        "simulated": ["--backend", "simulated"],
-    }.items():
-        shutil.copytree(stopped, tmp_path / name)
-        assert main(["train", "--resume", str(tmp_path / name), *options]) == 0
-        check_close(tmp_path / name, folder)
-    assert main([*start, "--out", str(tmp_path / "uninterrupted")]) == 0
-    assert torch.equal(read_weights(tmp_path / "same"), read_weights(tmp_path / "uninterrupted"))
+    return run
+
+
+@pytest.mark.parametrize("options", ["--model-parallel 1", "--model-parallel 3", "--backend simulated"])
+def test_stopped_run_resumes_on_any_number_of_processes(folder, stopped, options, tmp_path):
+    resumed = shutil.copytree(stopped, tmp_path / "resumed")
+    assert main(["train", "--resume", str(resumed), *options.split()]) == 0
+    check_close(resumed, folder)
+
+
+def test_stopped_run_resumes_exactly_on_the_same_processes(folder, stopped, tmp_path):
+    resumed = shutil.copytree(stopped, tmp_path / "resumed")
+    assert main(["train", "--resume", str(resumed)]) == 0
+    check_close(resumed, folder)
+    assert main([*make_command(folder), "--out", str(tmp_path / "uninterrupted")]) == 0
+    assert torch.equal(read_weights(resumed), read_weights(tmp_path / "uninterrupted"))

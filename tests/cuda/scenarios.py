@@ -96,15 +96,20 @@ def measure(strategy, dtype, *, has_float32=False):
     return counts | {"finish": take_counts(size)}
 
 
-def costs():
-    strategies = ["plain", "ddp", "allreduce", "diloco", "diloco --offload"]
+MEASURED = ["plain", "ddp", "allreduce", "diloco", "diloco --offload"]
+
+
+def float32_costs():
     others = ["allreduce --compress bf16", "diloco --compress int8", "streaming-diloco", "gossip", "signsgd", "demo"]
-    others += ["streaming-diloco --offload"]
-    return {
-        "float32": {name: measure(name, torch.float32) for name in (*strategies, *others)},
-        "bfloat16": {name: measure(name, torch.bfloat16) for name in strategies},
-        "mixed": {name: measure(name, torch.bfloat16, has_float32=True) for name in ("ddp", "allreduce", "diloco")},
-    }
+    return {name: measure(name, torch.float32) for name in (*MEASURED, *others, "streaming-diloco --offload")}
+
+
+def bfloat16_costs():
+    return {name: measure(name, torch.bfloat16) for name in MEASURED}
+
+
+def mixed_costs():
+    return {name: measure(name, torch.bfloat16, has_float32=True) for name in ("ddp", "allreduce", "diloco")}
 
 
 def train_small(strategy, device, *, resumes=False):

@@ -49,7 +49,8 @@ class PairResults(dict):
     """
 
     GROUPS = (
-        ["costs"],
+        ["float32_costs"],
+        ["bfloat16_costs", "mixed_costs"],
         ["strategies"],
         ["half_precision", "sharded_half_precision", "layouts", "shared_gpu"],
         ["fitting", "sharded_checkpoint", "recurrent"],
@@ -78,19 +79,19 @@ def find_peak(counts):
 @DTYPES
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco"])
 def test_ordinary_step_neither_waits_nor_copies(pair, strategy, dtype):
-    step = pair["costs"][dtype][strategy]["step"]
+    step = pair[f"{dtype}_costs"][strategy]["step"]
     assert (step["waits"], step["copied"]) == (0, 0)
 
 
 @DTYPES
 def test_allreduce_costs_no_more_than_ddp(pair, dtype):
-    ours, ddp = (pair["costs"][dtype][name] for name in ("allreduce", "ddp"))
+    ours, ddp = (pair[f"{dtype}_costs"][name] for name in ("allreduce", "ddp"))
     assert 1 <= ours["step"]["sent"] <= 1.05 * ddp["step"]["sent"]
     assert find_peak(ours) <= ddp["step"]["peak"]
 
 
 def test_nothing_model_sized_passes_through_the_host(pair):
-    for strategy, counts in pair["costs"]["float32"].items():
+    for strategy, counts in pair["float32_costs"].items():
         copied = sum(counts[phase]["copied"] for phase in ("start", "steps", "step", "finish"))
         assert (copied > 1) if "offload" in strategy else (copied < 0.3 if strategy == "demo" else copied < 0.01)
 
@@ -105,7 +106,7 @@ def test_nothing_model_sized_passes_through_the_host(pair):
     ],
 )
 def test_float32_copies_beyond_a_plain_loop(pair, strategy, dtype, copies):
-    extra = find_peak(pair["costs"][dtype][strategy]) - find_peak(pair["costs"][dtype]["plain"])
+    extra = find_peak(pair[f"{dtype}_costs"][strategy]) - find_peak(pair[f"{dtype}_costs"]["plain"])
     assert extra * getattr(torch, dtype).itemsize / 4 <= copies
 
 
@@ -122,7 +123,7 @@ def test_state_of_a_sharded_model_is_saved_from_the_host(pair):
 
 
 def test_streaming_diloco_offloads_only_on_request(pair):
-    kept, offloaded = (find_peak(pair["costs"]["float32"][f"streaming-diloco{x}"]) for x in ("", " --offload"))
+    kept, offloaded = (find_peak(pair["float32_costs"][f"streaming-diloco{x}"]) for x in ("", " --offload"))
     assert kept - offloaded > 1.9
 
 

@@ -1,6 +1,7 @@
 """`--parallelism fsdp` trains as an unsharded run does, and says what it cannot do."""
 
 import json
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from fsdp_ranks import list_cases
 from tokenizers import Tokenizer, models
 from torch_ranks import run_torch
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_transformers")]
 
 SCRIPT = Path(__file__).with_name("fsdp_ranks.py")
 CASES = list(list_cases(Path()))
@@ -24,6 +25,8 @@ ERRORS = {
     "divergence": "To fix this",
     "encoder": "is not a causal language model",
 }
+# The cases of each launch, by its number of ranks. One launch of all would come close to its time limit.
+GROUPS = {4: [CASES[::2], CASES[1::2], ERRORS], 3: [[*ON_THREE, "already sharded"]]}
 
 
 @pytest.fixture(scope="module")
@@ -49,20 +52,20 @@ def folder(tmp_path_factory):
     return folder
 
 
+@cache
 def launch(folder, ranks, parts, names):
+    """Return the finished launcher, and each rank's results if it has succeeded."""
     process = run_torch(ranks, [str(SCRIPT), str(folder), str(parts), *names], folder, seconds=280)
+    files = [] if process.returncode else [folder / f"{parts}-{rank}.json" for rank in range(ranks)]
+    return process, [json.loads(file.read_text()) for file in files]
+
+
+def run_case(folder, ranks, parts, name):
+    """Return each rank's result of a case. It runs with the other cases of its group."""
+    [group] = [group for group in GROUPS[ranks] if name in group]
+    process, results = launch(folder, ranks, parts, tuple(group))
     assert process.returncode == 0, process.stderr
-    return [json.loads((folder / f"{parts}-{rank}.json").read_text()) for rank in range(ranks)]
-
-
-@pytest.fixture(scope="module")
-def two_by_two(folder):
-    return launch(folder, 4, 2, [*CASES, *ERRORS])
-
-
-@pytest.fixture(scope="module")
-def one_by_three(folder):
-    return launch(folder, 3, 3, [*ON_THREE, "already sharded"])
+    return [each[name] for each in results]
 
 
 def check_equal(name, difference):
@@ -71,21 +74,21 @@ def check_equal(name, difference):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_two_sharded_workers_equal_unsharded_ones(two_by_two, name):
-    check_equal(name, two_by_two[0][name])
+def test_two_sharded_workers_equal_unsharded_ones(folder, name):
+    check_equal(name, run_case(folder, 4, 2, name)[0])
 
 
 @pytest.mark.parametrize("name", ON_THREE)
-def test_three_shards_in_the_users_process_group_equal_one_process(one_by_three, name):
-    check_equal(name, one_by_three[0][name])
+def test_three_shards_in_the_users_process_group_equal_one_process(folder, name):
+    check_equal(name, run_case(folder, 3, 3, name)[0])
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_every_rank_gets_a_clear_error(two_by_two, name):
-    for results in two_by_two:
-        assert ERRORS[name] in results[name]
-        assert "Traceback" not in results[name]
+def test_every_rank_gets_a_clear_error(folder, name):
+    for error in run_case(folder, 4, 2, name):
+        assert ERRORS[name] in error
+        assert "Traceback" not in error
 
 
-def test_a_module_that_is_already_sharded_is_rejected(one_by_three):
-    assert all("is already sharded" in results["already sharded"] for results in one_by_three)
+def test_a_module_that_is_already_sharded_is_rejected(folder):
+    assert all("is already sharded" in error for error in run_case(folder, 3, 3, "already sharded"))
