@@ -117,7 +117,7 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     assert b.wait(200) == 0, launcher.read("b")
     assert a.wait(60) == 0, launcher.read("a")
     assert re.search(r"one of 2 sites; all took part in 3\d of 40 rounds results", launcher.read("a"))
-    complete, missed = re.search(r"in (\d+) of 40 rounds, and this one missed (\d+)", launcher.read("b")).groups()
+    complete, missed = re.search(r"in (\d+) of 40 rounds. This site missed (\d+)", launcher.read("b")).groups()
     assert int(complete) + int(missed) == 40
     assert "200 steps, mean loss" in launcher.read("b")
     assert "across sites: adamw, lr" in launcher.read("a")

@@ -36,6 +36,13 @@ def test_law_is_the_fit_to_the_published_losses_and_predicts_rows_that_were_left
     assert median(abs(error) for each in errors.values() for error in each) < 0.35
 
 
+def test_warning_on_long_periods_quotes_the_published_losses(script):
+    penalties = script.list_penalties(script.read_rows(script.FOLDER / "loss.csv"))
+    periods, losses = zip(*[(int(row["every"]), x) for row, x in penalties if int(row["every"]) >= 500], strict=True)
+    quote = f"periods of {min(periods):,} to {max(periods):,} lost up to {max(losses):.0%}"
+    assert quote in " ".join(str(make_plan(["diloco --every 500"])).split())
+
+
 def test_memory_and_steps_of_dense_models_match_published_runs(script):
     rows = [row for row in script.read_rows(script.FOLDER / "memory.csv") if row["model"]]
     limits = {"memory": 0.15, "step time": 0.3}

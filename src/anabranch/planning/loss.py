@@ -78,7 +78,7 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, t
         "an outer step with Nesterov momentum": strategy.outer_optimizer is None and strategy.outer_momentum,
     }
     if exceeded := [limit for limit, holds in limits.items() if not holds]:
-        # The figure is in docs/validation.md.
+        # A test compares these figures with benchmarks/published_plans/loss.csv.
         risk = " (published runs with periods of 500 to 1,000 lost up to 17%)" * (period > PERIODS[-1])
         return LossCost(gap=f"the fitted law covers only {' and '.join(exceeded)}{risk}")
     penalty = compute_penalty(size, workers, period)
