@@ -502,5 +502,5 @@ def describe_sites(membership: list[dict[str, Any]]) -> str:
     contributors = {entry["round"]: len(entry["contributors"]) for entry in rounds if entry["round"] <= total}
     complete, missed = [*contributors.values()].count(sites), total - len(contributors)
     text = f"one of {sites:,} sites; all took part in {complete:,} of {format_count(total, 'round')}"
-    absence = f". This site missed {format_count(missed, 'round')}, so its training loss covers only its own steps"
+    absence = f". This site missed {format_count(missed, 'round')}, which its training loss leaves out"
     return text + absence * (missed > 0)

@@ -407,7 +407,7 @@ def test_report_of_a_site_shows_the_steps_and_rounds_of_its_job(run):
     assert record.steps[TUNING] == [(step, 1.0) for step in (1, 2, 9, 10)]
     assert record.gradient_norms[TUNING] == [(step, 2.0) for step in (1, 2, 9, 10)]
     page = build_page(run)
-    assert "all took part in 2 of 5 rounds. This site missed 3 rounds, so its training loss" in page.lede
+    assert "all took part in 2 of 5 rounds. This site missed 3 rounds, which its training loss" in page.lede
     assert chart(page, "Contributors").figure["layout"]["yaxis"]["ticktext"] == names
 
 
