@@ -34,3 +34,11 @@ def test_survivors_stay_in_sync_when_a_rank_is_killed_during_shrink(delay: float
     seen = {path.stem: path.read_text().split() for path in tmp_path.glob("*.txt")}
     assert {rank: int(size) for rank, (size, _) in seen.items()} == {"0": 3, "1": 3, "2": 3}, done.stderr
     assert len({rounds for _, rounds in seen.values()}) == 1
+
+
+def test_sender_survives_an_acknowledgement_that_it_reads_after_the_death_of_the_receiver(tmp_path: Path) -> None:
+    main = Path(__file__).parent / "mpi_late_acknowledgement.py"
+    options = ["--with-ft", "ulfm", "--mca", "btl_sm_fbox_max", "0"]  # The fast queues are too short for the backlog.
+    done = run_mpi(2, main, [str(tmp_path)], tmp_path, extra=options, seconds=60)
+    assert (tmp_path / "outcome").exists(), done.stderr
+    assert (tmp_path / "outcome").read_text() in ("lost [1]", "delivered")  # the latter if the death is noticed late

@@ -319,6 +319,8 @@ class MpiCommunicator:
         checks.check_send(x, self.rank, self.size, to, tag)
         if alarm := self._failures.alarm:
             alarm.wait(self._comm.Isend(as_mpi_message(x), to, tag))
+        elif self._failures.ulfm_enabled:  # MPI's own wait can abort this rank if the receiver dies.
+            start_sending(self._comm, x, to, tag, self._failures, self._blocked_time).wait()
         else:
             self._comm.Send(as_mpi_message(x), to, tag)
 

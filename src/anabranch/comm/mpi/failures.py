@@ -116,6 +116,10 @@ class FailureTracker:
         self.reported |= self._query_failed_ranks()
         return self.reported
 
+    def is_unreachable(self, rank: int) -> bool:
+        """Return whether `rank` has failed or the communicator was revoked. This does not report the failure."""
+        return self._comm.Is_revoked() or rank in self._query_failed_ranks()
+
     def check_new_failures(self) -> None:
         """Raise PeerLost if a new rank failure has been detected, or if the MPI communicator was revoked.
 
@@ -170,4 +174,7 @@ class FailureTracker:
         if failed.Get_size() == 0:
             return frozenset()
         group = self._comm.Get_group()
-        return frozenset(failed.Translate_ranks(range(failed.Get_size()), group))
+        ranks = frozenset(failed.Translate_ranks(range(failed.Get_size()), group))
+        failed.Free()  # Each poll creates these groups, and mpi4py does not free them.
+        group.Free()
+        return ranks

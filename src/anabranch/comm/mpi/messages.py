@@ -109,15 +109,26 @@ class MpiRequest:
             return True
 
 
+_ABANDONED_SENDS: list["_PendingSend"] = []  # MPI may still read their buffers.
+
+
 class _PendingSend:
     """A non-blocking send that reads directly from the tensor `x`."""
 
-    def __init__(self, comm: MPI.Comm, x: Tensor, to: int, tag: int) -> None:
+    def __init__(self, comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: FailureTracker) -> None:
         self._memory = as_mpi_message(x)  # The buffer must stay alive until MPI has read it.
         self._handle = comm.Isend(self._memory, to, tag)
+        self._to, self._failures = to, failures
 
     def test(self) -> bool:
-        return self._handle.Test()
+        # `Test` would free a send to a failed rank. Open MPI 5.0.11 aborts if it then reads an acknowledgement that
+        # the rank sent before it died. `Get_status` leaves the request alone.
+        if not self._failures.ulfm_enabled or self._handle.Get_status():
+            return self._handle.Test()
+        if self._failures.is_unreachable(self._to):
+            _ABANDONED_SENDS.append(self)
+            raise MPI.Exception(MPI.ERR_PROC_FAILED)
+        return False
 
     def is_moving(self) -> bool:
         return False  # MPI does not report whether the receiver has started.
@@ -228,7 +239,7 @@ def start_sending(
     comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: FailureTracker, blocked_time: BlockedTime
 ) -> MpiRequest:
     """Start a non-blocking send of `x` to rank `to`."""
-    return MpiRequest(_PendingSend(comm, x, to, tag), threading.Lock(), failures, blocked_time)
+    return MpiRequest(_PendingSend(comm, x, to, tag, failures), threading.Lock(), failures, blocked_time)
 
 
 def get_receive_buffer(status: MPI.Status, source: int, out: Tensor) -> tuple[Any, CommunicationError | None]:
