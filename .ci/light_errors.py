@@ -33,7 +33,7 @@ for statement, package in FEATURES.items():
     assert names(package, message), (statement, message)
 
 for command in COMMANDS:
-    result = subprocess.run(["anabranch", command], capture_output=True, text=True, timeout=300, check=False)
+    result = subprocess.run(["anabranch", command], capture_output=True, text=True, check=False)
     assert result.returncode == 2, result
     assert result.stderr.startswith("anabranch: "), result
     assert names("tyro", result.stderr), result

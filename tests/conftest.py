@@ -19,9 +19,11 @@ os.environ["GOMP_SPINCOUNT"] = "1000"
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.path.insert(0, str(Path(__file__).parent / "support"))
 
+import selection
 import shortcuts
 import torch
 from hypothesis import settings
+from time_limits import scale_timeout
 
 if TYPE_CHECKING:
     from running import Ran
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 # Skip the 5 MB HTML report after each of several hundred runs. The report tests enable it themselves.
 os.environ["ANABRANCH_PAGES"] = "none"
+os.environ.setdefault("PYTEST_TIMEOUT", str(scale_timeout(300)))
 sys.dont_write_bytecode = False  # cache bytecode in this process too
 shortcuts.collect_garbage_rarely()
 shortcuts.skip_fsync()
@@ -38,22 +41,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 
-TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "cuda", "benchmark"}
-TIER_OF_FOLDER = {"docs": "docs", "papers": "papers"}
-TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "processes"}
 
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give each test without a tier marker the tier of its folder or fixtures. The default tier is `fast`."""
-    for item in items:
-        if not TIERS & {marker.name for marker in item.iter_markers()}:
-            # `ranks` is also a common name for a parameter.
-            fixtures = set(item.fixturenames) - (item.callspec.params.keys() if hasattr(item, "callspec") else set())
-            by_fixture = next((tier for name, tier in TIER_OF_FIXTURE.items() if name in fixtures), "fast")
-            item.add_marker(TIER_OF_FOLDER.get(item.path.parent.name, by_fixture))
-    # The smoke tests are the longest file of the fast tier. If they came last, the other worker would be idle.
-    items.sort(key=lambda item: item.path.name != "test_smoke.py")
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(selection)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scale_timeout(900))]
 
 SUPPORT = Path(__file__).parent / "support"
 IMITATED = ("darwin", "win32") if sys.platform == "linux" else ()

@@ -1,4 +1,4 @@
-# A quick check on each system. `.ci/run` has all test tiers, which need Linux.
+# All tests and checks on Linux, in shards, and the portable tests on the other systems.
 name: tests
 
 on:
@@ -10,13 +10,13 @@ permissions:
   contents: read
 
 jobs:
-  test:
-    runs-on: ${{ matrix.os }}
-    timeout-minutes: 30
+  linux:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest, windows-latest]
+        shard: [1, 2, 3, 4, 5]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -24,16 +24,27 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
+      - name: Run one shard
+        run: .ci/full ${{ matrix.shard }}/${{ strategy.job-total }}
+        env:
+          # PyPI's torch is a CUDA build, and a shard has up to three environments.
+          PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 
-      - name: Install with MPI and all test tools
-        if: runner.os == 'Linux'
-        run: pip install -c constraints.txt -e ".[test]"
-      - name: Run the fast tier
-        if: runner.os == 'Linux'
-        run: pytest -n 2 --dist loadfile
-
+  portable:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
       - name: Install without MPI
-        if: runner.os != 'Linux'
         run: pip install -c constraints.txt -e . hypothesis pytest pytest-timeout pytest-xdist
       - name: Run the portable tests
-        run: pytest -m "not benchmark" tests/test_portability.py tests/utils/test_platforms.py
+        run: pytest -m "" tests/test_portability.py tests/utils/test_platforms.py

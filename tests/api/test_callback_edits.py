@@ -44,6 +44,7 @@ class Recording:
         return self.last
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "width"), [(3, 8), (16, 8), (3, 2000)])  # the wide one has a sharded update
 @pytest.mark.parametrize("length", [{}, {"epochs": None, "max_steps": 6, "eval_every": 2}])
 def test_pruning_and_a_new_learning_rate_under_allreduce_equal_one_worker(workers, width, length):

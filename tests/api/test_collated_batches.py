@@ -65,6 +65,7 @@ class Model(nn.Module):
         return {"loss": F.cross_entropy(scores.reshape(-1, CLASSES), labels.flatten()), "logits": logits}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "collate",
     [collate_patches, collate_nodes, collate_flat, collate_packed, collate_time_first],

@@ -30,6 +30,7 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     return (outputs.argmax(-1) == targets)[targets >= 0].double().mean()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("batch_size", [1, 4])
 @pytest.mark.parametrize("more", [{}, {"loss": F.cross_entropy}, {"workers": 2, "accumulate": 2}])
 @pytest.mark.slow

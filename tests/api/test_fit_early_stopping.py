@@ -64,6 +64,7 @@ def test_early_stopping_ends_training_when_validation_loss_stops_improving(data:
     assert all_errors[: len(errors)] == errors
 
 
+@pytest.mark.sampled(for_each="strategy")
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("batch_norm", [False, True])
 @pytest.mark.parametrize("strategy", ["allreduce", "easgd-sync", "post-local"])

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from time_limits import scale_timeout
 from torch import Tensor, nn
 
 import anabranch
@@ -61,7 +62,7 @@ def test_concurrent_fits_in_threads_keep_their_own_settings() -> None:
         {"strategy": anabranch.Averaging(anabranch.Rule("sgd", learning_rate=0.01)), "dtype": "float64"},
         {"strategy": anabranch.Allreduce, "seed": 3, "matmul": "openblas"},
     ]
-    barrier = threading.Barrier(len(settings), timeout=60)
+    barrier = threading.Barrier(len(settings), timeout=scale_timeout(60))
 
     def wait_for_all(_: anabranch.Epoch) -> None:
         barrier.wait()
@@ -125,6 +126,7 @@ def current_modes() -> tuple[object, ...]:
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("dtype", ["float32", "bf16-mixed"])

@@ -100,6 +100,7 @@ def source(kind: str, x: Any, folder: Path) -> dict[str, Any]:
     return {"data": objects.get(kind, path)}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.uint8, np.int8, np.int16, np.uint16, np.int32, np.int64])
 @pytest.mark.parametrize("lookup", LOOKUPS)
@@ -109,6 +110,7 @@ def test_embedding_ids_of_every_dtype_reach_the_module_as_int64(lookup: str, dty
     module.check_inputs(IDS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("x", [IDS.astype(np.uint8), IDS + 100 * (2**55 + 1)], ids=["bytes", "hashes"])
 @pytest.mark.parametrize(
     "kind", ["arrays", "tensors", "items", "loader", "stream", "mapped", "frame", "npz", "npy", "pt", "csv"]

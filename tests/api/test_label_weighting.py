@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import torch
+from time_limits import scale_timeout
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
@@ -103,6 +104,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.sampled(for_each="name")
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("is_own", [True, False], ids=["own loss", "loss argument"])
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 16), (4, 1), (2, 4)])
@@ -294,7 +296,9 @@ def test_update_equals_that_of_the_transformers_trainer(tmp_path, architecture):
 
 @pytest.mark.processes
 def test_real_processes_weight_by_labels():
-    completed = subprocess.run([*make_torchrun_command(2), __file__], capture_output=True, text=True, timeout=300)
+    completed = subprocess.run(
+        [*make_torchrun_command(2), __file__], capture_output=True, text=True, timeout=scale_timeout(300)
+    )
     assert completed.returncode == 0, completed.stderr
 
 

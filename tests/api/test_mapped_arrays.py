@@ -17,6 +17,7 @@ RNG = np.random.default_rng(0)
 OPTIONS: dict[str, Any] = {"epochs": 2, "batch_size": 8, "threads": 1, "progress": False}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["r", "r+", "c"])
 @pytest.mark.parametrize("dtype", ["float32", "float64", "uint8", "int64", ">f4"])

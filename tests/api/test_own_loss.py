@@ -119,6 +119,7 @@ def test_metrics_receive_the_output_object_of_the_whole_test_set():
     assert result.metrics["sum"] == pytest.approx(result.model(IDS).logits.sum().item() + 24, rel=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("loss", [None, lambda out, y: next_token_loss(out["logits"], y)])
 @pytest.mark.parametrize("workers", [1, 3, 16])
 @pytest.mark.slow

@@ -27,6 +27,7 @@ def train(table: str, out: Path, model: str | None, **options: Any) -> anabranch
     return anabranch.fit(network, data, epochs=2, out=out, resume=True, threads=1, progress=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", [None, "mlp"])
 @pytest.mark.parametrize(("rules", "stored_rules"), [(4, 4), (3, 3), (4, 2)])
 def test_error_names_the_rules_with_which_the_run_resumes(

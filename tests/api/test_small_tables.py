@@ -13,6 +13,7 @@ import anabranch
 from anabranch.utils.notices import Notice
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("load", [load_wine, load_iris])
 @pytest.mark.parametrize("model", ["dbn", "mlp"])

@@ -112,6 +112,7 @@ def test_diloco_with_muon_equals_a_hand_written_loop():
     torch.testing.assert_close(weights(result.model), weights(model), atol=1e-6, rtol=0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", [make_model, Unusual])
 @pytest.mark.parametrize(("workers", "clip_norm"), [(1, None), (2, 0.2)])
 def test_allreduce_with_groups_and_a_scheduler_equals_torch(make, workers, clip_norm):
@@ -138,6 +139,7 @@ def test_scheduler_with_a_named_optimizer_equals_torch(scheduler):
     torch.testing.assert_close(weights(result.model), weights(model))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", ["mlp:5-8-3", None])
 @pytest.mark.parametrize(
     "options",

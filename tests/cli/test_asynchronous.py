@@ -24,6 +24,7 @@ from cli_helpers import (
     train,
     write_data,
 )
+from time_limits import scale_timeout
 
 from anabranch.cli.main import main
 from anabranch.utils import launch
@@ -224,7 +225,7 @@ def test_async_strategies_finish_on_four_mpi_ranks(data: str, tmp_path: Path) ->
             capture_output=True,
             text=True,
             check=False,
-            timeout=200,
+            timeout=scale_timeout(200),
         )
     assert done.returncode == 0, done.stderr
     for name, options in FOUR_RANKS.items():
@@ -249,7 +250,7 @@ class RunWithKilledRank:
             try:
                 self._wait_for_checkpoint(folder)
                 os.kill(self._find_pid(folder, rank), signal.SIGKILL)
-                self.out, self.error = process.communicate(timeout=100)
+                self.out, self.error = process.communicate(timeout=scale_timeout(100))
             finally:
                 if process.poll() is None:
                     os.killpg(process.pid, signal.SIGKILL)
@@ -257,7 +258,7 @@ class RunWithKilledRank:
 
     @staticmethod
     def _wait_for_checkpoint(folder: Path) -> None:
-        end = time.monotonic() + 200
+        end = time.monotonic() + scale_timeout(200)
         while not checkpoints(folder):
             assert time.monotonic() < end, "no checkpoint was written"
             time.sleep(0.02)

@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
@@ -218,7 +219,11 @@ def test_sweep_cannot_continue_with_another_value(capsys):
 def test_launched_ranks_get_the_options():
     command = f"train {SMALL} {PULL} --workers 2 --threads 1 --pull 0.9 --out".split()
     assert main([*command, "simulated"]) == 0
-    subprocess.run([sys.executable, "-m", "anabranch", *command, "real", "--backend", "torch"], check=True, timeout=200)
+    subprocess.run(
+        [sys.executable, "-m", "anabranch", *command, "real", "--backend", "torch"],
+        check=True,
+        timeout=scale_timeout(200),
+    )
     assert read_hash("real") == read_hash("simulated")
 
 

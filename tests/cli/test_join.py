@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from site_threads import wait_until
+from time_limits import scale_timeout
 from torch_ranks import make_torchrun_command
 from warm_python import python
 
@@ -79,12 +80,12 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     wait_until(lambda: folders["a"].find_newest_model())
     committed = folders["a"].read_membership()[-1]
     a.terminate()
-    assert a.wait(60) != 0
+    assert a.wait(scale_timeout(60)) != 0
     assert "Resume with: anabranch train --resume a" in launcher.read("a")
 
-    b.wait(60)
+    b.wait(scale_timeout(60))
     sites = [launcher.start(name, "train", "--resume", name, processes=processes) for name in "ab"]
-    assert [site.wait(200) for site in sites] == [0, 0], launcher.read("a") + launcher.read("b")
+    assert [site.wait(scale_timeout(200)) for site in sites] == [0, 0], launcher.read("a") + launcher.read("b")
     assert len({folder.read_summary()["weights_sha256"] for folder in folders.values()}) == 1
     assert folders["a"].read_summary()["test_error"] < 0.2
     rounds = [entry for entry in folders["a"].read_membership() if entry["kind"] == "round"]
@@ -114,8 +115,8 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     launcher.await_text("a", "Waiting for 1 more site besides a. Site b has left, because")
     launcher.await_text("coordinator", "b has left or failed")
     b = launcher.start("b", *command.split(), "--site", "b", "--out", "b")
-    assert b.wait(200) == 0, launcher.read("b")
-    assert a.wait(60) == 0, launcher.read("a")
+    assert b.wait(scale_timeout(200)) == 0, launcher.read("b")
+    assert a.wait(scale_timeout(60)) == 0, launcher.read("a")
     assert re.search(r"one of 2 sites; all took part in 3\d of 40 rounds results", launcher.read("a"))
     complete, missed = re.search(r"in (\d+) of 40 rounds. This site missed (\d+)", launcher.read("b")).groups()
     assert int(complete) + int(missed) == 40
@@ -142,7 +143,7 @@ def test_coordinator_listens_on_loopback_only(launcher):
         socket.create_connection(("127.0.0.2", port))
     assert main(["coordinator", "--listen", address]) == 2
     process.send_signal(signal.SIGTERM)
-    assert process.wait(30) == 0
+    assert process.wait(scale_timeout(30)) == 0
 
 
 @pytest.mark.parametrize(

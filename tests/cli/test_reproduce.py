@@ -15,6 +15,7 @@ import pytest
 import slow_net
 import tiny_paper
 from cli_helpers import error_message_of
+from time_limits import scale_timeout
 
 from anabranch.cli.main import main
 from anabranch.cli.reproduce import parse
@@ -182,7 +183,7 @@ def start(folder: Path) -> "subprocess.Popen[str]":
 
 
 def wait_for(path: Path, lines: int = 0) -> None:
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + scale_timeout(120)
     while not (path.exists() and path.read_text().count("\n") > lines):
         assert time.monotonic() < deadline, f"no {path}"
         time.sleep(0.05)
@@ -209,8 +210,8 @@ def test_reproduce_resumes_unfinished_run_after_sigkill(
     wait_for(record, 60)  # two epochs
     assert find_open_stderr_files(folder)
     process.kill()
-    process.communicate(timeout=120)
-    deadline = time.monotonic() + 60
+    process.communicate(timeout=scale_timeout(120))
+    deadline = time.monotonic() + scale_timeout(60)
     while find_open_stderr_files(folder):  # The child process must exit as well.
         assert time.monotonic() < deadline, find_open_stderr_files(folder)
         time.sleep(0.1)

@@ -27,6 +27,7 @@ from cli_helpers import (
     write_data,
 )
 from safetensors.torch import load_file
+from time_limits import scale_timeout
 
 from anabranch.training.run_directory import RunDirectory
 
@@ -188,7 +189,7 @@ def _start(data: str, out: Path) -> subprocess.Popen[str]:
 
 
 def _await_checkpoint(out: Path, seconds: float = 60) -> None:
-    end = time.monotonic() + seconds
+    end = time.monotonic() + scale_timeout(seconds)
     while not checkpoints(out):
         assert time.monotonic() < end, "no checkpoint was written"
         time.sleep(0.01)
@@ -224,7 +225,7 @@ def test_sigint_saves_checkpoint_and_prints_resume_command(reference_run: tuple[
     process = _start(data, out)
     _await_checkpoint(out)
     process.send_signal(signal.SIGINT)
-    stderr = process.communicate(timeout=60)[1]
+    stderr = process.communicate(timeout=scale_timeout(60))[1]
     assert process.returncode == 130, stderr
     assert "anabranch: Stopped by a signal in layer 1 (16-8) after epoch" in stderr
     assert stderr.rstrip().endswith(f"Resume with: anabranch train --resume '{tmp_path}/it'\"'\"'s here'")
@@ -245,7 +246,7 @@ def test_resume_after_sigkill_at_random_time_matches_uninterrupted_run(
         _await_checkpoint(out)
         time.sleep(rng.random() * 0.1)
         process.kill()
-        process.communicate(timeout=60)
+        process.communicate(timeout=scale_timeout(60))
         assert process.returncode == -signal.SIGKILL
         assert resume(out) == 0
         assert_same_result(whole, out)

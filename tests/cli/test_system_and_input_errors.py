@@ -24,6 +24,7 @@ from cli_helpers import (
     train,
     write_data,
 )
+from time_limits import scale_timeout
 
 from anabranch.cli.main import translate_system_error
 from anabranch.errors import AnabranchError, UsageError
@@ -99,7 +100,11 @@ def test_training_finishes_when_stdout_is_full_or_closed(end: str, run: Path, da
     python = SCRIPT[0] if end == ">&-" else sys.executable  # `warm_python` can only pass on open file descriptors.
     command = " ".join([python, *SCRIPT[1:], "--data", data, "--out", str(out)])
     done = subprocess.run(
-        ["bash", "-c", f"set -o pipefail; {command} {end}"], capture_output=True, text=True, check=False, timeout=100
+        ["bash", "-c", f"set -o pipefail; {command} {end}"],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=scale_timeout(100),
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert_same_result(run, out)
@@ -143,7 +148,7 @@ def test_writing_text_to_a_fifo_or_symlink_does_not_replace_it_with_a_regular_fi
     reader = threading.Thread(target=lambda: read.append(pipe.read_text()))
     reader.start()
     write_text(pipe, "through")
-    reader.join(30)
+    reader.join(scale_timeout(30))
     assert read == ["through"]
     assert pipe.is_fifo()
     file.write_text("old")

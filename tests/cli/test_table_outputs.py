@@ -230,6 +230,7 @@ def test_labels_of_a_frame_come_back_in_their_dtype(dtype):
     assert (classes.tolist(), classes.dtype) == (expected.tolist(), expected.dtype)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", ["new.csv", "new.parquet"])
 @pytest.mark.parametrize("out", ["p.csv", "p.parquet"])
 @pytest.mark.slow

@@ -41,6 +41,7 @@ def text(tmp_path):
     return str(path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 def test_flops_equal_torchs_count_without_recomputation(reentrant, frozen):

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cli_helpers import TINY, assert_same_result, checkpoints, interrupting_training, resume, train, write_data
+from time_limits import scale_timeout
 
 from anabranch.cli.main import main
 from anabranch.utils import launch
@@ -105,7 +106,7 @@ def find_processes(folder: Path) -> list[str]:
 
 
 def assert_nothing_runs(folder: Path, seconds: float = 10) -> None:
-    end = time.monotonic() + seconds
+    end = time.monotonic() + scale_timeout(seconds)
     while left := find_processes(folder):
         assert time.monotonic() < end, left
         time.sleep(0.05)
@@ -123,7 +124,7 @@ def mpirun(ranks: int, command: Sequence[str], scratch: Path) -> subprocess.Comp
         capture_output=True,
         text=True,
         check=False,
-        timeout=120,
+        timeout=scale_timeout(120),
     )
     for path in private.iterdir():  # Anabranch cannot clean up after an mpirun that it did not start.
         path.unlink()
@@ -317,7 +318,7 @@ def test_sigint_under_mpi_saves_checkpoint_that_resumes_on_simulated_backend(tmp
     while not checkpoints(out) and process.poll() is None:
         time.sleep(0.01)
     process.send_signal(signal.SIGINT)
-    stderr = process.communicate(timeout=60)[1]
+    stderr = process.communicate(timeout=scale_timeout(60))[1]
     assert process.returncode == 130, stderr
     assert stderr.count("stopping by the end of this epoch") == 1
     assert stderr.count("anabranch: Stopped by a signal in layer 1 (16-8) after epoch ") == 1
@@ -347,7 +348,7 @@ def test_sigusr1_to_external_mpirun_stops_run_with_checkpoint(tmp_path: Path, da
         assert process.poll() is None
         time.sleep(0.01)
     os.kill(int(hint[1]), signal.SIGUSR1)
-    stderr = process.communicate(timeout=60)[1]
+    stderr = process.communicate(timeout=scale_timeout(60))[1]
     assert process.returncode == 130, stderr
     assert "Saving a checkpoint and stopping by the end of this epoch" in stderr
     assert checkpoints(out)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from cli_helpers import TINY, assert_same_result, checkpoints, error_message_of, resume, train, write_data
+from time_limits import scale_timeout
 from torch_ranks import run_torch
 
 Captured = pytest.CaptureFixture[str]
@@ -105,7 +106,7 @@ def test_sigint_saves_checkpoint_that_resumes_on_simulated_backend(tmp_path: Pat
     while not checkpoints(out) and process.poll() is None:
         time.sleep(0.01)
     process.send_signal(signal.SIGINT)
-    stderr = process.communicate(timeout=100)[1]
+    stderr = process.communicate(timeout=scale_timeout(100))[1]
     assert process.returncode == 130, stderr
     assert stderr.count("anabranch: Stopped by a signal in layer 1 (16-8) after epoch ") == 1
     assert resume(out, "--backend", "simulated") == 0

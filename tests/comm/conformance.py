@@ -9,6 +9,7 @@ from functools import cache, reduce
 
 import pytest
 import torch
+from time_limits import scale_timeout
 from torch import Tensor
 
 from anabranch.comm import Communicator, Feature, Op
@@ -191,7 +192,7 @@ def check_recv_times_out_without_a_message(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 1:
         comm.send(torch.tensor([3.0]), 0)
     if comm.size > 1 and comm.rank == 0:
-        assert comm.recv(out, timeout=60) == 1
+        assert comm.recv(out, timeout=scale_timeout(60)) == 1
         assert out.item() == 3
 
 

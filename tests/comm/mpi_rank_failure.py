@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import torch
+from time_limits import scale_timeout
 
 from anabranch.comm import Feature
 from anabranch.comm.base import Request
@@ -55,7 +56,7 @@ def receive_on_server(comm: MpiCommunicator) -> list[str]:
     events: list[str] = []
     while len(events) < 2:
         try:
-            events.append(f"message from {comm.recv(out, timeout=20)}")
+            events.append(f"message from {comm.recv(out, timeout=scale_timeout(20))}")
         except PeerLost as lost:
             events.append(f"lost {sorted(lost.ranks)}")
         except ReceiveTimeout:

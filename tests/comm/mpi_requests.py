@@ -15,6 +15,7 @@ import pytest
 import torch
 from numpy.typing import NDArray
 from outcomes import outcome
+from time_limits import scale_timeout
 from torch import Tensor
 
 from anabranch.comm import Communicator
@@ -36,7 +37,7 @@ def number(value: float) -> Tensor:
 
 def await_without_mpi(reached: Callable[[], bool]) -> bool:
     """Return whether `reached` becomes true while this thread makes no MPI call."""
-    end = time.monotonic() + 20
+    end = time.monotonic() + scale_timeout(20)
     while not reached() and time.monotonic() < end:
         time.sleep(0.001)
     return reached()

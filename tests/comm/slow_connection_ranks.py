@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from time_limits import scale_timeout
 
 from anabranch.comm.processes import open_session
 from anabranch.comm.torch import communicator, mesh
@@ -84,7 +85,7 @@ CASES = {
 
 def attempt(delay, work, slow_rank):
     try:
-        with delay() if slow_rank == RANK else nullcontext(), open_session("torch", timeout=20) as comm:
+        with delay() if slow_rank == RANK else nullcontext(), open_session("torch", timeout=scale_timeout(20)) as comm:
             work(comm, slow_rank)
     except AnabranchError as error:
         return f"{type(error).__name__}: {error}"

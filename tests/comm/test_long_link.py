@@ -12,6 +12,7 @@ from anabranch.errors import UsageError
 SCRIPT = Path(__file__).with_name("long_link_ranks.py")
 
 
+@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["torch", "mpi"])
 @pytest.mark.parametrize(("ranks", "per_node"), [(2, 1), (3, 1), (4, 2)])

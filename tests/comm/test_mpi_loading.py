@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+from time_limits import scale_timeout
 
 pytestmark = pytest.mark.processes
 
@@ -22,7 +23,9 @@ except UsageError as error:
 
 
 def run(code: str) -> str:
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=scale_timeout(60)
+    )
     return done.stdout.strip()
 
 

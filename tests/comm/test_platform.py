@@ -9,6 +9,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 from launching import find_mpirun, run_mpi
+from time_limits import scale_timeout
 
 from anabranch.comm import mapped, spin
 from anabranch.comm.simulated import SimulatedWorld
@@ -119,6 +120,6 @@ def test_mpi_background_thread_sets_its_cuda_device_before_transferring_data(mon
 
     buffers.as_mpi_buffer(MagicMock(device=torch.device("cuda:1"), dtype=torch.float32))
     engine.register(Transfer())
-    assert advanced.wait(60)
+    assert advanced.wait(scale_timeout(60))
     engine.stop()
     assert events[:2] == [("anabranch-mpi", torch.device("cuda:1")), "advance"]

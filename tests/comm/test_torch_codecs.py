@@ -30,6 +30,7 @@ def draw(length, dtype):
     return x, error / 100
 
 
+@pytest.mark.sampled(for_each="name")
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("length", [0, 1, 255, 1025, 70_001])

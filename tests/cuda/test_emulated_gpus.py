@@ -10,6 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from site_threads import Coordinator
+from time_limits import scale_timeout
 
 from anabranch.cli.main import main
 from anabranch.strategies import catalogue
@@ -18,7 +19,16 @@ HERE = Path(__file__).parent
 ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")
 DTYPES = pytest.mark.parametrize("dtype", ["float32", "bfloat16", "mixed"])
 
-pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not ENVIRONMENT, reason="run .ci/cuda")]
+pytestmark = [
+    pytest.mark.cuda,
+    pytest.mark.skipif(not ENVIRONMENT, reason="run .ci/cuda"),
+    pytest.mark.timeout(func_only=True),  # The installation has a limit of its own.
+]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _install_environment():
+    subprocess.run([HERE.parents[1] / ".ci/cuda", "--install"], check=True, timeout=scale_timeout(1800))
 
 
 def make_environment(**variables):
@@ -30,7 +40,7 @@ def make_environment(**variables):
 def launch(ranks, script, *arguments):
     rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
     command = [f"{ENVIRONMENT}/bin/torchrun", "--nproc-per-node", str(ranks), *rendezvous, HERE / script, *arguments]
-    command = ["timeout", "280", *map(str, command)]  # torchrun passes this signal on to its ranks
+    command = ["timeout", str(scale_timeout(280)), *map(str, command)]  # torchrun passes this signal on to its ranks
     done = subprocess.run(command, env=make_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "kernel was launched and did nothing" not in done.stderr, done.stderr
@@ -202,7 +212,8 @@ def test_job_on_gpus_loses_a_site_and_gains_one(tmp_path):
     coordinator = Coordinator()
 
     def start_site(number):
-        command = ["timeout", "200", f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py", tmp_path, "joining_site"]
+        command = ["timeout", str(scale_timeout(200))]
+        command += [f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py", tmp_path, "joining_site"]
         return subprocess.Popen(command, env=make_environment(RANK=str(number), COORDINATOR=coordinator.address))
 
     with start_site(0) as stayer:

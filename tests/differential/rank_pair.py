@@ -13,6 +13,8 @@ from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import Any
 
+from time_limits import scale_timeout
+
 TIMEOUT_SECONDS = 60  # a call takes well under a second, but the first may compile kernels on a busy machine
 GRACE_SECONDS = 1  # for the other rank to report, after one has failed
 
@@ -69,7 +71,7 @@ class RankPair:
     def _collect(self, ranks: int, timeout: float) -> list[Any]:
         pending = {connection: rank for rank, connection in enumerate(self._connections[:ranks])}
         results, errors = {}, {}
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + scale_timeout(timeout)
         while pending and (ready := wait(list(pending), max(0, deadline - time.monotonic()))):
             for connection in ready:
                 rank = pending.pop(connection)

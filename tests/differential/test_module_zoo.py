@@ -9,7 +9,7 @@ import random
 import signal
 import time
 from collections.abc import Iterable
-from itertools import cycle, product
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ import torch.distributed as dist
 import zoo_training as runs
 from module_zoo import ZOO
 from rank_pair import RankError, RankPair
+from sampling import sample_product
 from zoo_training import Method, Snapshot
 
 from anabranch.strategies.catalogue import SELF_CONTAINED
@@ -39,9 +40,7 @@ def cases(seed: int, *axes: Iterable[str]) -> list[tuple[str, ...]]:
     settings = list(product(*axes))
     if FULL:
         return [(name, *setting) for name in ZOO for setting in settings]
-    assert len(settings) <= len(ZOO)
-    names = random.Random(seed).sample(list(ZOO), len(ZOO))
-    return sorted((name, *setting) for name, setting in zip(names, cycle(settings)))
+    return sorted((name, *setting) for name, setting in sample_product(seed, ZOO, settings))
 
 
 def choose_rule(name: str, method: str) -> str:

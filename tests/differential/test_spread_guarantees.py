@@ -61,6 +61,7 @@ def test_ranks_that_use_different_parameters_end_with_identical_weights(ranks, s
     assert_equal(ranks.run(loops.train_heads_by_turns, strategy))
 
 
+@pytest.mark.sampled(for_each="strategy")
 @pytest.mark.parametrize("how", ["load_state_dict", "submodules", "copy", "replace_data"])
 @pytest.mark.parametrize("when", [0, 7, loops.STEPS])
 @pytest.mark.parametrize("strategy", ["diloco", "easgd-sync", "streaming-diloco"])

@@ -30,6 +30,7 @@ def assert_close(actual, expected):
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.sampled(for_each="action")
 @pytest.mark.parametrize("evaluating", [False, True])
 @pytest.mark.parametrize("action", user.ACTIONS)
 @pytest.mark.parametrize("loop", LOOPS)
@@ -39,6 +40,7 @@ def test_allreduce_equals_ddp_whatever_user_code_does_between_steps(run, loop, a
         assert_close([result["weights"], result["saved"]], [expected["weights"], expected["saved"]])
 
 
+@pytest.mark.sampled(for_each="action")
 @pytest.mark.parametrize("evaluating", [False, True])
 @pytest.mark.parametrize("action", user.ACTIONS)
 @pytest.mark.parametrize("loop", LOOPS)
@@ -56,6 +58,7 @@ def test_diloco_ends_with_the_changes_of_user_code_on_all_ranks(run, loop, actio
         assert_close(first["saved"][-1], first["weights"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("spread_first", [False, True])
 @pytest.mark.parametrize("kind", ["own", "ema", "swa", "swa with batch norm"])
 def test_weight_averaging_in_lightning_equals_ddp_or_agrees_on_all_ranks(run, kind, spread_first):

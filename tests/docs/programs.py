@@ -21,6 +21,7 @@ from markdown_pages import ROOT
 from reproducing import reproduce
 from shortened import shorten_command
 from stage import Stage
+from time_limits import scale_timeout
 from tiny_calibration import TINY
 
 from anabranch.cli.main import main
@@ -161,7 +162,7 @@ def run_program(argv: Sequence[str], stage: Stage, seconds: int) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=seconds,
+        timeout=scale_timeout(seconds),
     )
     print(process.stdout, process.stderr)
     if process.returncode:
@@ -184,5 +185,6 @@ PROGRAMS: dict[str, Callable[[Sequence[str]], None]] = {
     "python": python,
     "python3": python,
     ".": source,
-    **{name: exists(name) for name in ("pytest", "ruff", "mypy", ".ci/run", ".ci/light", ".ci/cuda", "sphinx-build")},
+    **{name: exists(name) for name in ("pytest", "ruff", "mypy", "sphinx-build")},
+    **{name: exists(name) for name in (".ci/run", ".ci/full", ".ci/check", ".ci/cuda")},
 }

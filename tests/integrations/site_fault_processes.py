@@ -12,6 +12,7 @@ import torch
 import torch._dynamo  # imported once, before the forks
 import torch.distributed as dist
 from site_threads import Coordinator, flatten, list_contributors, make_model, take_step, train, wait_until
+from time_limits import scale_timeout
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -174,7 +175,7 @@ def run_site(coordinator, site, prepare=lambda: None, min_replicas=2, **options)
 
 def freeze():
     """A frozen site is left out. It wakes up in an exchange that the others have given up, and rejoins."""
-    os.environ[HEARTBEAT_SECONDS] = "3"
+    os.environ[HEARTBEAT_SECONDS] = str(scale_timeout(3))
     coordinator = Remote()
 
     def stop():

@@ -9,6 +9,7 @@ from torch_ranks import run_torch
 SCRIPT = Path(__file__).with_name("early_mean_ranks.py")
 
 
+@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["torch", "mpi"])
 @pytest.mark.parametrize("ranks", [2, 3])

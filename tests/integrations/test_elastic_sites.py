@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 import torch
 from site_threads import Coordinator, Crash, flatten, list_contributors, make_model, start, take_step, train, wait_until
+from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.ut
 
 @pytest.fixture
 def coordinator(monkeypatch):
-    monkeypatch.setenv(JOIN_SECONDS, "60")
+    monkeypatch.setenv(JOIN_SECONDS, str(scale_timeout(60)))
     return Coordinator()
 
 
@@ -49,7 +50,7 @@ def crash(_):
 
 
 def finish(*futures):
-    replicas = [future.result(100) for future in futures]
+    replicas = [future.result(scale_timeout(100)) for future in futures]
     for replica in replicas[1:]:
         assert torch.equal(replica.weights, replicas[0].weights)
     return replicas
@@ -69,7 +70,9 @@ def test_two_sites_of_fit_equal_two_workers_bitwise(strategy, codec, coordinator
     for site in sites:
         # Which site averages which chunk depends on who came first, and a codec rounds the others' values.
         tolerance = 1e-3 if codec != "none" else 0
-        torch.testing.assert_close(flatten(site.result(100).model), flatten(expected), rtol=0, atol=tolerance)
+        torch.testing.assert_close(
+            flatten(site.result(scale_timeout(100)).model), flatten(expected), rtol=0, atol=tolerance
+        )
     assert torch.equal(*(flatten(site.result().model) for site in sites))
 
 
@@ -86,7 +89,7 @@ def test_job_waits_below_min_replicas_and_continues_with_a_newcomer(strategy, co
 
 @pytest.mark.parametrize("sites", [1, 3, 16])
 def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch):
-    monkeypatch.setenv(HEARTBEAT_SECONDS, "60")  # The threads share one interpreter.
+    monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(60)))  # The threads share one interpreter.
     replicas = finish(*(start(train, coordinator, site, steps=5, min_replicas=sites) for site in range(sites)))
     assert sorted(replica.rank for replica in replicas) == list(range(sites))
     assert {len(entry["contributors"]) for entry in replicas[0].membership_log if "contributors" in entry} == {sites}
@@ -128,9 +131,9 @@ def test_all_sites_end_with_the_same_buffers(coordinator):
 )
 def test_site_that_does_not_fit_is_refused_and_disturbs_nobody(difference, message, coordinator):
     is_running, is_refused = threading.Event(), threading.Event()
-    hook = at_step(5, lambda _: (is_running.set(), is_refused.wait(60)))
+    hook = at_step(5, lambda _: (is_running.set(), is_refused.wait(scale_timeout(60))))
     sites = [start(train, coordinator, site, before_step=hook if site else None) for site in range(2)]
-    is_running.wait(60)
+    is_running.wait(scale_timeout(60))
     options = {"site": 2} | difference
     with pytest.raises(UsageError, match=message):
         train(coordinator, **options)
@@ -156,10 +159,10 @@ def test_job_without_a_finite_update_diverges(coordinator):
 def test_slow_site_is_left_out_after_the_deadline_and_rejoins(coordinator):
     is_late = threading.Event()
     lead = at_step(17, lambda replica: (is_late.set(), await_newcomer(replica)))
-    options = {"min_replicas": 1, "steps": 28, "deadline": 2}
+    options = {"min_replicas": 1, "steps": 28, "deadline": scale_timeout(2)}
     first = start(train, coordinator, 0, before_step=join_hooks(at_step(0, await_newcomer), lead), **options)
     wait_for_job(coordinator)
-    slow = start(train, coordinator, 1, before_step=at_step(9, lambda _: is_late.wait(60)), **options)
+    slow = start(train, coordinator, 1, before_step=at_step(9, lambda _: is_late.wait(scale_timeout(60))), **options)
     first, slow = finish(first, slow)
     assert list_contributors(first) == ["0", "01", "0", "0", "0", "01", "01"]
     assert [entry["dropped"] for entry in first.membership_log][2] == {"1": "it missed the deadline"}
@@ -198,7 +201,7 @@ def test_site_that_ends_early_leaves_the_others_training(coordinator):
     first = start(train, coordinator, 0, before_step=at_step(0, await_newcomer), min_replicas=1)
     wait_for_job(coordinator)
     assert train(coordinator, 1, steps=10, min_replicas=1).size == 1
-    assert list_contributors(first.result(100)) == ["0", "01", "0", "0"]
+    assert list_contributors(first.result(scale_timeout(100))) == ["0", "01", "0", "0"]
 
 
 @pytest.mark.parametrize("has_state", [False, True])
@@ -289,7 +292,7 @@ def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, tmp_path):
     trainer.train()
     assert model.seen == [step % 5 for step in range(12, 20)]
     assert rates == pytest.approx({step: 0.02 * (1 - step / 20) for step in range(12, 20)})
-    assert torch.equal(flatten(model), first.result(100).weights)
+    assert torch.equal(flatten(model), first.result(scale_timeout(100)).weights)
 
     model.seen, callbacks[0] = [], SpreadCallback("diloco", every=4, store=(second := Coordinator()).address)
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train(

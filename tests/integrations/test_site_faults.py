@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 HERE = Path(__file__).parent
 SCENARIOS = ["undisturbed", "kill_in_exchange", "kill_shard_in_exchange", "kill_ddp_rank_in_exchange"]
@@ -22,7 +23,7 @@ def test_sites_end_with_the_weights_of_a_serial_replay_or_with_an_error(scenario
     with (tmp_path / "log").open("w") as log:
         process = subprocess.Popen(command, env=environment, stderr=log, start_new_session=True)
     try:
-        code = process.wait(200)
+        code = process.wait(scale_timeout(200))
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

@@ -45,6 +45,7 @@ def test_tiny_values_stay_finite_after_compression_and_decompression(name: str) 
     assert torch.isfinite(error).all()
 
 
+@pytest.mark.sampled(for_each="name")
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("length", [1, 1023, 1025, 2**16 + 5])

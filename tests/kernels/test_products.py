@@ -50,6 +50,7 @@ def test_tiled_matmul_is_bitwise_identical_to_sequential_fused_multiply_adds(thr
     assert torch.equal(out, chain)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 7])
 @pytest.mark.parametrize("densities", [(1, 1), (0.2, 1), (1, 0.05)])

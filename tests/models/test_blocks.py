@@ -51,6 +51,7 @@ def test_blocks_are_the_entries_of_the_outermost_containers():
     assert find_blocks(model) == [*model.encoder.layers, *model.decoder.layers]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3, 16])
 @pytest.mark.parametrize("model", ["mlp:64-16-16-10", "cnn"])

@@ -28,6 +28,7 @@ def make_case(text: str, precision: Precision) -> tuple[ConvolutionalNetwork, Ba
     return built, Batch(x.to(weight_dtype(precision)), torch.arange(5) % 3)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed", "float64"])
 @pytest.mark.parametrize(

@@ -68,6 +68,7 @@ def test_lbfgs_direction_matches_the_explicit_inverse_hessian() -> None:
     np.testing.assert_allclose(direction, -inverse @ gradients[-1].numpy(), rtol=1e-8)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("search", [StrongWolfe(), Backtracking()])
 @pytest.mark.parametrize("direction", [LBFGS, lambda: LBFGS(3, damped=True), ConjugateGradients])

@@ -15,6 +15,7 @@ from anabranch.testing.tasks import classifier, make_shard, rbm
 from anabranch.utils.notices import Notice
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["constant", "linear", "cosine"])
 @pytest.mark.parametrize("warm_up", [0, 3])

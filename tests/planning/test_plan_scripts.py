@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
@@ -150,7 +151,8 @@ def test_scripts_train_unchanged(sites, tmp_path):
             process = processes[script.stem] = subprocess.Popen(["sh", script], cwd=tmp_path, env=environment)
             stack.callback(process.wait)
             stack.callback(process.terminate)
-        assert [process.wait(120) for name, process in processes.items() if name != "coordinator"] == [0] * sites
+        codes = [process.wait(scale_timeout(120)) for name, process in processes.items() if name != "coordinator"]
+        assert codes == [0] * sites
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
     assert [summary["tasks"][0]["steps"] for summary in summaries] == [12] * sites
     assert sum(summary["tokens"] for summary in summaries) == plan.tokens

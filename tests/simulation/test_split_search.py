@@ -29,6 +29,7 @@ def make_problem(model: str, cluster: str, processes: int = 4, batch: int = 40) 
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", ["laptop", "ethernet-1g"])
 @pytest.mark.parametrize("model", ["mlp:64-30-10", "mlp:64-1000-1000-10", SMALL_CNN])

@@ -71,6 +71,7 @@ def sgd(w: Tensor) -> torch.optim.Optimizer:
     return torch.optim.SGD([w], lr=0.1, fused=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize(("rule", "optimizer"), [(ADAGRAD, adagrad), (PLAIN, sgd)], ids=["adagrad", "sgd"])

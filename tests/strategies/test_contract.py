@@ -53,6 +53,7 @@ def test_synchronous_strategy_converges_and_is_reproducible(case: tuple[str, int
     CHECKS[check](build(case))
 
 
+@pytest.mark.sampled(for_each="case")
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("case", CASES)

@@ -55,6 +55,7 @@ class Rows(Objective):
         pass
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("outer", [None, partial(torch.optim.Adam, lr=0.1)])
 @pytest.mark.parametrize(("workers", "parts"), [(1, 2), (3, 3), (2, 8)])  # the eighth part is empty

@@ -61,6 +61,7 @@ def train_one_worker(strategy: Strategy, deaths: dict[int, float]) -> tuple[Tens
     return SimulatedWorld(servers + 1, Links(), failures=failures).run(program)[-1]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [Downpour, partial(Downpour, push="sufficient-factors")])
 @pytest.mark.parametrize("rule", [Rule("sgd", 0.1, 0.9, schedule="linear", epochs=3), Rule("adam", 0.01)])

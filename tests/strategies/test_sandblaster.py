@@ -49,6 +49,7 @@ def expected() -> torch.Tensor:
     return common_weights(train(make_sandblaster(), 1, classifier, stopping=EPOCHS, servers=1))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2, 3])
 @pytest.mark.parametrize("workers", [2, 7])

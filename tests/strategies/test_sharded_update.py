@@ -30,6 +30,7 @@ def test_balanced_workers_shard_the_update(workers):
     assert train("nesterov", **options) == (train("nesterov", sharded=False, **options)[0], "messages")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["adamw", "skipped", "skipped by function"])
 @pytest.mark.parametrize("sharded", [True, False])

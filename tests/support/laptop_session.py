@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from time_limits import scale_timeout
 
 import anabranch
 from anabranch.cli.main import main
@@ -94,7 +95,7 @@ def stop_subprocess():
     process = CellProcess(
         ["train", *DATA, "--model", "mlp:4-2", "--epochs", "1000000", "--out", "stopped"], Path("log")
     )
-    deadline = time.monotonic() + 200
+    deadline = time.monotonic() + scale_timeout(200)
     while not folder.steps.exists():
         assert time.monotonic() < deadline, process.read_stderr()
         time.sleep(0.05)

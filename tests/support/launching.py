@@ -7,6 +7,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from time_limits import scale_timeout
+
 _COMPONENTS = {"pml": "ob1", "btl": "self,sm,tcp", "osc": "^ucx", "mpi_yield_when_idle": "1"}
 FLAGS = ["--oversubscribe", "--bind-to", "none", *(w for item in _COMPONENTS.items() for w in ("--mca", *item))]
 
@@ -40,7 +42,8 @@ def run_mpi(
         for name in ("btl_sm_backing_directory", "osc_sm_backing_directory")
         for word in ("--mca", name, str(scratch))
     ]
-    command = ["timeout", "-k", "5", str(seconds), mpirun, "-n", str(ranks), *FLAGS, *scratch_flags, *extra]
+    command = ["timeout", "-k", "5", str(scale_timeout(seconds))]
+    command += [mpirun, "-n", str(ranks), *FLAGS, *scratch_flags, *extra]
     command += [python(), *runner, str(script), *arguments]
     allow_root = {f"{tool}_ALLOW_RUN_AS_ROOT{end}": "1" for tool in ("PRTE", "OMPI") for end in ("", "_CONFIRM")}
     environment = os.environ | allow_root | {"OMP_NUM_THREADS": "1"}

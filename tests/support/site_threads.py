@@ -6,6 +6,7 @@ import time
 from concurrent.futures import Future
 
 import torch
+from time_limits import scale_timeout
 from torch import nn
 from torch.distributed import TCPStore
 
@@ -47,7 +48,7 @@ def start(function, *arguments, **keywords):
 
 
 def wait_until(condition, seconds=60):
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + scale_timeout(seconds)
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from time_limits import scale_timeout
+
 
 def make_torchrun_command(ranks: int) -> list[str]:
     """Return a torchrun command whose ranks are the warm Python. Python's arguments follow it."""
@@ -22,5 +24,6 @@ def run_torch(
     from warm_python import python  # imported late, because ranks import this module too
 
     environment = os.environ | {"ANABRANCH_REPORT": str(scratch / f"report-{ranks}"), "OMP_NUM_THREADS": "1"}
-    start = ["timeout", "-k", "5", str(seconds), sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]
+    start = ["timeout", "-k", "5", str(scale_timeout(seconds))]
+    start += [sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]
     return subprocess.run([*start, python(), *command], env=environment, capture_output=True, text=True, check=False)

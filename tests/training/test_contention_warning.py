@@ -4,6 +4,7 @@ import threading
 from unittest.mock import Mock
 
 import pytest
+from time_limits import scale_timeout
 
 from anabranch.training import backend
 from anabranch.utils.status import printing_status
@@ -18,7 +19,7 @@ def test_cpu_contention_warning_appears_only_for_multithreaded_runs_on_a_busy_ma
     monkeypatch.setattr(backend.LoadMonitor, "measure_other_load", lambda _: measured.set() or other_load)
     monkeypatch.delenv("GOMP_SPINCOUNT")
     with printing_status(display.say), backend.warn_of_contention(threads):
-        assert threads == 1 or measured.wait(10)
+        assert threads == 1 or measured.wait(scale_timeout(10))
         for thread in threading.enumerate():
             if isinstance(thread, threading.Timer):
                 thread.join()

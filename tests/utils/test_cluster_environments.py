@@ -6,12 +6,12 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from numba.core.caching import Cache
+from site_threads import wait_until
 
 from anabranch.cli.diagnostics import checks, inspection
 from anabranch.cli.main import main
@@ -146,4 +146,4 @@ def test_launcher_is_terminated_when_its_parent_is_killed():
     launcher = "trap 'touch ended; exit' TERM; sleep 1; kill -9 $PPID; sleep 100 & wait"
     program = f"from anabranch.utils.launch import *; supervise(['sh', '-c', {launcher!r}], os.environ, Path('no'))"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
-    assert any(Path("ended").exists() or time.sleep(0.05) for _ in range(1000))
+    wait_until(Path("ended").exists, 50)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from time_limits import scale_timeout
 
 import anabranch
 from anabranch.data.augmentation.rows import prefetch_map
@@ -45,19 +46,19 @@ def test_torch_thread_limits_set_in_concurrent_threads_do_not_interfere():
     def first():
         with using_threads(1):
             first_entered.set()
-            assert second_entered.wait(60)
+            assert second_entered.wait(scale_timeout(60))
             inside = torch.get_num_threads()
         first_left.set()
         return inside, torch.get_num_threads()
 
     def second():
-        assert first_entered.wait(60)
+        assert first_entered.wait(scale_timeout(60))
         with using_threads():
             inherited = torch.get_num_threads()
             set_threads(2)
             bystander = threads_of_new_thread()
             second_entered.set()
-            assert first_left.wait(60)
+            assert first_left.wait(scale_timeout(60))
             inside = torch.get_num_threads()
         return inherited, bystander, inside, torch.get_num_threads()
 

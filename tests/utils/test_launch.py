@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import broadcast_text
@@ -80,7 +81,8 @@ def test_rank_output_without_a_trailing_newline_reaches_the_terminal_immediately
         "import subprocess, sys\n"
         "from anabranch.utils.launch import find_mpirun, mpirun_command\n"
         f"command = mpirun_command(find_mpirun(), 1, {str(tmp_path)!r})\n"
-        f"sys.exit(subprocess.run([*command, sys.executable, {str(tmp_path / 'rank.py')!r}], timeout=60).returncode)\n"
+        f"command += [sys.executable, {str(tmp_path / 'rank.py')!r}]\n"
+        f"sys.exit(subprocess.run(command, timeout={scale_timeout(60)}).returncode)\n"
     )
     master, terminal = pty.openpty()
     launcher = subprocess.Popen(
@@ -101,13 +103,14 @@ def test_rank_output_without_a_trailing_newline_reaches_the_terminal_immediately
 @pytest.mark.parametrize("ignores_sigterm", [False, True])
 def test_mpirun_is_killed_if_it_hangs_after_a_rank_has_exited(ignores_sigterm: bool, tmp_path: Path) -> None:
     setup = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if ignores_sigterm else ""
-    program = f"import pathlib, signal, time; {setup} pathlib.Path('report').write_text('1'); time.sleep(100)"
+    program = f"import pathlib, signal, time; {setup} pathlib.Path('report').write_text('1'); "
+    program += f"time.sleep({scale_timeout(100)})"
     begin = time.monotonic()
     result = supervise(
         ["env", "-C", str(tmp_path), sys.executable, "-c", program], os.environ, tmp_path / "report", patience=0.2
     )
     assert result.code == (-9 if ignores_sigterm else -15)
-    assert time.monotonic() - begin < 50
+    assert time.monotonic() - begin < scale_timeout(50)
 
 
 def test_rank_prints_its_error_to_stderr_if_it_cannot_write_the_exit_report_file(

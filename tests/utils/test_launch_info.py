@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
@@ -109,7 +110,11 @@ def test_fit_under_torchrun_trains_on_all_processes_unless_backend_is_single(tmp
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--local-addr", "127.0.0.1"]
     torchrun += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
     done = subprocess.run(
-        [*torchrun, str(tmp_path / "script.py")], capture_output=True, text=True, check=False, timeout=200
+        [*torchrun, str(tmp_path / "script.py")],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=scale_timeout(200),
     )
     assert done.returncode == 0, done.stderr
     together = re.findall(r"auto: torch, 2, -?\d+\.\d{6}", done.stdout)  # concurrent prints may share a line

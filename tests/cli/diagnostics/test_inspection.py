@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 from anabranch.cli.diagnostics.inspection import (
     CommandResult,
@@ -26,7 +27,7 @@ WRITE_PID_AND_SLEEP = "echo $$ > partial; mv partial pid; sleep 100"
 
 
 def shell(script: str, seconds: float = 20.0) -> CommandResult:
-    return run_with_timeout(["sh", "-c", script], seconds)
+    return run_with_timeout(["sh", "-c", script], scale_timeout(seconds))
 
 
 @pytest.mark.processes
@@ -45,13 +46,14 @@ def test_missing_executable_gives_exit_code_127() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("script", ["sleep 100", "trap '' TERM; sleep 100 & sleep 100", "setsid sleep 3 & sleep 100"])
+@pytest.mark.parametrize("script", ["{hang}", "trap '' TERM; {hang} & {hang}", "setsid {linger} & {hang}"])
 def test_hanging_command_is_killed_after_timeout(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.cli.diagnostics.inspection.GRACE", 0.2)
+    script = script.format(hang=f"sleep {scale_timeout(100)}", linger=f"sleep {scale_timeout(3)}")
     begin = time.monotonic()
     result = shell(f"echo begun; {script}", seconds=1.0)
     assert (result.code, result.output) == (None, "begun\n")
-    assert time.monotonic() - begin < 50
+    assert time.monotonic() - begin < scale_timeout(50)
 
 
 @pytest.mark.processes
@@ -64,7 +66,7 @@ def test_sigint_kills_running_child_command(tmp_path: Path) -> None:
         assert doctor.poll() is None
         time.sleep(0.01)
     doctor.send_signal(signal.SIGINT)
-    assert b"KeyboardInterrupt" in doctor.communicate(timeout=60)[1]
+    assert b"KeyboardInterrupt" in doctor.communicate(timeout=scale_timeout(60))[1]
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 from doctor_helpers import LAUNCHER, LIBRARY, MPI
+from time_limits import scale_timeout
 from torch import Tensor
 
 from anabranch.cli.diagnostics.exercise import ALLREDUCE, check_operations, measure_timings
@@ -60,9 +61,10 @@ def test_allreduce_benchmark_size_matches_mnist_dbn_parameter_count() -> None:
 
 @pytest.mark.processes
 def test_self_test_passes_on_two_mpi_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 120.0)  # Other tests may be using the cores.
-    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.TOTAL_SECONDS", 240.0)
-    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SURVIVAL_SECONDS", 60.0)
+    # Other tests may be using the cores.
+    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", scale_timeout(120))
+    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.TOTAL_SECONDS", scale_timeout(240))
+    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SURVIVAL_SECONDS", scale_timeout(60))
     result = run_self_test(inspect_mpi())
     assert result.error == result.skipped == ""
     assert result.operations == NO_ERRORS

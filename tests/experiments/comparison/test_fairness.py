@@ -82,6 +82,7 @@ def write_large_sites() -> str:
     return "sites.toml"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cluster", ["ethernet-1g", "laptop", "h100-sites", write_large_sites])
 @pytest.mark.parametrize("workers", [3, 16])
 def test_every_step_of_allreduce_pays_the_given_latency(cluster: Any, workers: int) -> None:

@@ -311,6 +311,7 @@ def draw_ranking(rng: np.random.Generator, measure: Measure, seeds: int, flaws: 
     return rank_candidates(results, choose_target(results, [UNTRAINED] * seeds))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("measure", [ERROR, LOSS], ids=["error", "loss"])
 @pytest.mark.parametrize(("seeds", "copies"), [(3, 1), (5, 1), (5, 3)])
@@ -320,6 +321,7 @@ def test_identical_candidates_tie_in_about_95_percent_of_draws(measure: Measure,
     assert splits <= 28  # 95th percentile of Binomial(400, 0.05)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("measure", [ERROR, LOSS], ids=["error", "loss"])
 @pytest.mark.parametrize("seeds", [2, 3, 5])

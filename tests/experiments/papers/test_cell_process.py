@@ -9,6 +9,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
+from time_limits import scale_timeout
 
 from anabranch.experiments.process import SINGLE_THREAD_ENV, CellProcess
 from anabranch.utils.platforms import IS_LINUX
@@ -40,7 +41,7 @@ def test_exit_code_is_kept_when_another_subprocess_starts_at_that_moment(tmp_pat
     monkeypatch.setattr(forkserver, "read_signed", read_late)
     with ThreadPoolExecutor(1) as pool:
         code = pool.submit(first.wait)
-        assert is_reading.wait(100)
+        assert is_reading.wait(scale_timeout(100))
         second = CellProcess(["trian"], tmp_path / "second")
         has_started.set()
         assert (code.result(), second.wait()) == (0, 2)
@@ -70,7 +71,7 @@ def test_subprocess_has_its_own_session_so_ctrl_c_does_not_reach_it(tmp_path: Pa
 
 
 def wait_for(path: Path) -> None:
-    deadline = time.monotonic() + 100
+    deadline = time.monotonic() + scale_timeout(100)
     while not path.exists():
         assert time.monotonic() < deadline
         time.sleep(0.02)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 import slow_net
 from rich.console import Console
+from time_limits import scale_timeout
 from tiny_paper import EPOCHS, OPTIONS, SHORT, CompletedRuns, make_cells, make_runner
 
 from anabranch.cli.main import main
@@ -111,7 +112,7 @@ def test_runner_waits_while_another_process_holds_the_run_directory_lock(
 
     assert not directory.is_locked()
     threading.Thread(target=hold_lock, daemon=True).start()
-    assert held.wait(60)
+    assert held.wait(scale_timeout(60))
     (cell,) = (cell for cell in make_cells() if cell.name == "other")
     outcome = run.run([cell])[cell.name]
     assert outcome.summary["weights_sha256"] == finished.outcomes["other"].summary["weights_sha256"]

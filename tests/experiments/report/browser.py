@@ -1,6 +1,6 @@
 """A headless Chromium, controlled through chromedriver, for the tests of the HTML reports.
 
-The tests are skipped if Chromium is missing. With ANABRANCH_BROWSER=required, which `.ci/run` sets, they fail instead.
+The tests are skipped if Chromium is missing. With ANABRANCH_BROWSER=required, which CI sets, they fail instead.
 """
 
 import base64
@@ -17,6 +17,7 @@ import pytest
 from selenium.webdriver import Chrome, ChromeOptions
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
+from time_limits import scale_timeout
 
 OPTIONS = (
     "--headless=new",
@@ -60,7 +61,8 @@ class Browser:
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         self.driver.get(page.as_uri())
-        WebDriverWait(self.driver, 20).until(lambda driver: driver.execute_script(ALL_DRAWN), "a chart is not drawn")
+        wait = WebDriverWait(self.driver, scale_timeout(20))
+        wait.until(lambda driver: driver.execute_script(ALL_DRAWN), "a chart is not drawn")
 
     def evaluate(self, script: str, *arguments: Any) -> Any:
         """Return the value of a JavaScript expression."""

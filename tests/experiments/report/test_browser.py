@@ -9,6 +9,7 @@ from report_helpers import make_plan, write_comparison, write_reproduction, writ
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
+from time_limits import scale_timeout
 
 from anabranch.experiments.report.render import render_report, write_multi_run_report
 
@@ -78,6 +79,7 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("width", [1280, 390])
 @pytest.mark.parametrize("kind", KINDS)
 def test_charts_render_without_clipping_console_errors_or_network_requests(
@@ -179,4 +181,4 @@ def test_browser_without_decompression_stream_shows_data_tables_instead_of_chart
 
 def wait_for(window: Browser, condition: str) -> None:
     """Wait until a JavaScript condition holds. Charts are redrawn asynchronously."""
-    WebDriverWait(window.driver, 20).until(lambda _: window.evaluate(condition))
+    WebDriverWait(window.driver, scale_timeout(20)).until(lambda _: window.evaluate(condition))

@@ -17,6 +17,7 @@ from anabranch.objectives.outputs import back_propagation
 from anabranch.types import Batch
 
 
+@pytest.mark.sampled(for_each="cut")
 @pytest.mark.slow
 @pytest.mark.parametrize("microbatches", [1, 3])
 @pytest.mark.parametrize("cut", CUTS)

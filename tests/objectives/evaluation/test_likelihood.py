@@ -79,6 +79,7 @@ def test_dbn_likelihood_estimate_matches_the_exact_variational_bound(units):
     assert actual < (given + prior.log_softmax(0)).logsumexp(0)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("temperatures", [1, 4])
 @pytest.mark.parametrize("units", KINDS)
