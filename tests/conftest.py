@@ -18,6 +18,8 @@ os.environ["GOMP_SPINCOUNT"] = "1000"
 # Without cached bytecode, every subprocess would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.path.insert(0, str(Path(__file__).parent / "support"))
+# The tests' subprocesses import the helpers too.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ.get("PYTHONPATH")]))
 
 import selection
 import shortcuts

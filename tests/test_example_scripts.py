@@ -55,6 +55,7 @@ def test_own_loop_ends_with_the_same_low_error_on_both_ranks(tmp_path):
     assert float(first) < 15
 
 
+# The example has a fixed model, and starts three times.
 @pytest.mark.usefixtures("warm_python")
 def test_pretraining_on_two_sites_resumes_in_mid_round_with_any_number_of_processes(tmp_path):
     (tmp_path / "text.txt").write_text("one two three four " * 200)
@@ -102,6 +103,7 @@ def test_finetuning_lowers_the_loss_and_saves_the_model(tmp_path, strategy):
     assert (tmp_path / "new" / "model.safetensors").is_file()
 
 
+@pytest.mark.full_only  # It downloads and trains 82 million weights.
 @pytest.mark.usefixtures("warm_python", "warm_transformers")
 def test_distilgpt2_is_loaded_by_name_and_finetuned_with_allreduce(tmp_path):
     from huggingface_hub import snapshot_download

@@ -83,6 +83,7 @@ def test_commands_give_results_on_this_system(seen_on):
     assert "diloco" in results["plan"]
 
 
+# An imitation is long, because neither it nor its subprocesses can use the warm Python.
 @pytest.mark.parametrize("system", IMITATED)
 def test_commands_give_the_same_weights_and_predictions_as_on_linux(seen_on, system):
     expected, results = seen_on("linux")["results"], seen_on(system)["results"]

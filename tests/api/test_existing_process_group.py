@@ -14,6 +14,7 @@ import anabranch
 from anabranch.errors import UsageError
 
 
+# A launch is long, because its scenarios must follow each other in the same processes.
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["torch", "mpi"])
 def test_training_in_an_existing_process_group_gives_the_same_results_on_every_rank(backend, tmp_path):

@@ -440,6 +440,7 @@ def test_simulated_time_is_the_same_whether_cluster_is_given_as_name_path_or_obj
     assert slowed > max(filter(None, times)) + 3  # three epochs, each with at least one step of 1 s
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_interrupted_fit_resumes_to_bitwise_identical_weights(
     data: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

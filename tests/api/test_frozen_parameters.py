@@ -243,6 +243,7 @@ print((read_memory("VmHWM") - imports) / sum(p.nbytes for p in model.parameters(
 """
 
 
+# This is long, because it needs a new Python, and a model that outweighs the noise in its memory.
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_lora_on_eight_simulated_workers_needs_little_more_memory_than_the_model(tmp_path):

@@ -108,6 +108,7 @@ def test_exhausted_stream_restarts_from_the_beginning() -> None:
     assert len(set(module.seen)) == 40
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_run_on_a_stream_resumes_to_bitwise_identical_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)

@@ -89,6 +89,7 @@ def test_simulated_64_worker_downpour_run_is_deterministic(tmp_path: Path) -> No
     assert len(staleness[0][0]) > 10, "staleness must vary among 64 workers"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2", "ranks:2 --copies 2"])
 def test_interrupted_downpour_run_resumes_and_completes_all_epochs(server: str, data: str, tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, interrupting_training(patch, saves=2):

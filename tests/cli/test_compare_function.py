@@ -32,6 +32,7 @@ def raise_interrupt(*_: object, **__: object) -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.core
 @pytest.mark.processes
 def test_interrupted_compare_call_resumes_when_given_the_same_output_directory(
     monkeypatch: pytest.MonkeyPatch, capsys: Captured

@@ -50,6 +50,7 @@ def stopped_after(steps):
         yield
 
 
+# One launch runs all conformance checks and all strategies.
 def test_several_workers_per_mpi_process_give_same_weights_as_simulation(tmp_path):
     done = run_mpi(2, Path(multiplexed_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
     assert done.returncode == 0, done.stderr

@@ -52,9 +52,10 @@ def launcher(tmp_path):
         yield Launcher(tmp_path, stack)
 
 
+# The runs must be long enough to be killed on their way, and to learn.
 @pytest.mark.processes
-@pytest.mark.parametrize(("strategy", "processes"), [("streaming-diloco", 1), ("diloco", 2)])
-def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, processes, launcher, tmp_path):
+@pytest.mark.parametrize(("strategy", "processes", "epochs"), [("streaming-diloco", 1, 8), ("diloco", 2, 2)])
+def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, processes, epochs, launcher, tmp_path):
     _, address = launcher.start_coordinator()
     options = [
         "--model",
@@ -64,7 +65,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
         "--every",
         "8",
         "--epochs",
-        str(12 // processes**2),
+        str(epochs),
         "--batch-size",
         "16",
     ]
@@ -102,6 +103,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     assert json.loads(folders["b"].summary.read_text())["tasks"][0]["link"]["waiting"] > 0
 
 
+@pytest.mark.core
 @pytest.mark.processes
 def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_same_command(launcher, tmp_path):
     _, address = launcher.start_coordinator()

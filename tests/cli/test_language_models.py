@@ -203,6 +203,7 @@ def test_commands_reject_what_a_language_model_cannot_do(gpt_run, capsys, comman
     assert expected in error_message_of(capsys, 2, command[0], str(gpt_run), *command[1:])
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_fit_and_a_resumed_run_equal_an_uninterrupted_run(book, model, tmp_path, monkeypatch):
     options = ["--workers", "3", "--strategy", "diloco", "--checkpoint-seconds", "0"]

@@ -57,6 +57,7 @@ Captured = pytest.CaptureFixture[str]
 pytestmark = pytest.mark.usefixtures("warm_python")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", RUNS)
 def test_repeatedly_interrupted_run_matches_uninterrupted_run(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

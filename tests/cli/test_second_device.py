@@ -13,7 +13,8 @@ from cli_helpers import write_images
 from launching import find_mpirun, run_mpi
 from torch_ranks import run_torch
 
-pytestmark = pytest.mark.processes
+# Compiling the device takes half a minute. In the gate, it stands in for the `cuda` tier.
+pytestmark = [pytest.mark.processes, pytest.mark.core]
 
 MAIN = Path(__file__).with_name("second_device_main.py")
 

@@ -62,6 +62,7 @@ def test_simulate_and_train_commands_give_identical_weights(tmp_path: Path) -> N
     assert one["weights_sha256"] == other["weights_sha256"]
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_repeated_sweep_skips_finished_runs_and_resumes_interrupted_ones(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch

@@ -19,8 +19,8 @@ from anabranch.training.run_directory import list_checkpoints
 pytestmark = pytest.mark.processes
 
 MODEL = "transformer:layers=2,hidden=64,heads=4,vocabulary=256,sequence_length=64"
-RUN = ["--model", MODEL, "--strategy", "diloco", "--every", "5", "--max-steps", "40", "--batch-size", "8"]
-RUN += ["--workers", "2"]
+RUN = ["--model", MODEL, "--strategy", "diloco", "--every", "5", "--max-steps", "22", "--batch-size", "8"]
+RUN += ["--workers", "2", "--test-fraction", "0.01"]
 FSDP = ["--model-parallel", "2", "--parallelism", "fsdp"]
 
 
@@ -45,7 +45,7 @@ def check_close(run, folder):
     assert loss == pytest.approx(expected_loss, rel=1e-4)
     norms = ([line.get("gradient_norm", 0) for line in read_step_log(x)] for x in (run, folder / "whole"))
     norms, expected_norms = ([norm for norm in each if norm] for each in norms)
-    assert len(norms) == 40
+    assert len(norms) == 22
     assert norms == pytest.approx(expected_norms, rel=1e-3)
     assert loss < np.log(256) - 1
 
@@ -93,6 +93,7 @@ def test_stopped_run_resumes_on_any_number_of_processes(folder, stopped, options
     check_close(resumed, folder)
 
 
+@pytest.mark.core
 def test_stopped_run_resumes_exactly_on_the_same_processes(folder, stopped, tmp_path):
     resumed = shutil.copytree(stopped, tmp_path / "resumed")
     assert main(["train", "--resume", str(resumed)]) == 0

@@ -186,7 +186,7 @@ def test_only_asynchronous_training_survives_a_failed_model_parallel_rank(
     failure = f'[[failures]]\nkind = "die"\nrank = {6 + part}\nat = 0.002\n'
     cluster.write_text(f'based_on = "ethernet-1g"\n{failure}')
     command = ["simulate", "--data", data, "--model", "mlp:16-8-6-3", "--workers", "3", "--model-parallel", "2"]
-    command += ["--epochs", "9", "--batch-size", "4", "--threads", "1", "--cluster", str(cluster)]
+    command += ["--epochs", "9", "--batch-size", "4", "--threads", "1", "--cluster", str(cluster), "--trace", "0"]
     assert main([*command, "--strategy", "downpour", "--server", "ranks:1", "--out", str(tmp_path / "served")]) == 0
     task = summary(tmp_path / "served" / "workers-3")["tasks"][0]
     assert task["traffic"]["dead_workers"] == [2]

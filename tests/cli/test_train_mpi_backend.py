@@ -132,6 +132,7 @@ def mpirun(ranks: int, command: Sequence[str], scratch: Path) -> subprocess.Comp
     return done
 
 
+@pytest.mark.core
 def test_mpi_backend_is_bitwise_identical_to_simulated_backend(
     tmp_path: Path, data: str, scratch: Path, capfd: Captured
 ) -> None:
@@ -172,6 +173,7 @@ def test_train_under_external_mpirun_uses_the_launched_ranks(tmp_path: Path, dat
     assert_same_result(tmp_path / "simulated", tmp_path / "mpi")
 
 
+# One launch runs all configurations.
 def test_four_mpi_ranks_match_simulated_backend_in_every_configuration(
     tmp_path: Path, data: str, scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -309,6 +311,7 @@ def test_exception_on_one_rank_ends_run_with_one_line_naming_the_cause(
     assert_nothing_runs(tmp_path)
 
 
+@pytest.mark.core
 def test_sigint_under_mpi_saves_checkpoint_that_resumes_on_simulated_backend(tmp_path: Path, data: str) -> None:
     options = ["--workers", "2", "--epochs", "30", "--every", "8", "--finetune-epochs", "1"]
     often, out = ["--checkpoint-seconds", "0"], tmp_path / "mpi"

@@ -27,6 +27,7 @@ def data(tmp_path: Path) -> str:
     return write_data(tmp_path / "data")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_torch_backend_is_bitwise_identical_to_simulated_backend(ranks: int, tmp_path: Path, data: str) -> None:
     runs = []
@@ -85,6 +86,7 @@ def test_failed_rank_ends_run_with_one_line_naming_the_cause(
     assert stderr.count("\n") == 1
 
 
+@pytest.mark.core
 def test_sigint_saves_checkpoint_that_resumes_on_simulated_backend(tmp_path: Path, data: str) -> None:
     options = ["--workers", "2", "--epochs", "30", "--every", "8", "--finetune-epochs", "1"]
     often, out = ["--checkpoint-seconds", "0"], tmp_path / "torch"

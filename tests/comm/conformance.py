@@ -196,7 +196,7 @@ def check_recv_times_out_without_a_message(comm: Communicator) -> None:
         assert out.item() == 3
 
 
-def check_a_get_error_message_the_wrong_size_raises_and_is_discarded(comm: Communicator) -> None:
+def check_a_message_of_the_wrong_size_raises_and_is_discarded(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 0:
         out = torch.zeros(5)
         for _ in range(2):

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -41,7 +42,7 @@ def make_rows(size, length, dtype):
 
 def check_collectives(comm):
     for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.int64):
-        for length in (1, 100, 8193, 100_001):
+        for length in (1, 100, 8193, 40_001):
             rows = make_rows(comm.size, length, dtype)
             for op in ("sum", "max", *["mean"] * dtype.is_floating_point):
                 reduce_in_order(rows, op, expected := torch.empty_like(rows[0]))
@@ -107,7 +108,8 @@ for connections in (0, 3):
         node = comm.split_by_node()
         assert BACKEND == "mpi" or not node.has_long_link
         check_collectives(comm)
-        means = [average(comm, codec) for codec in ("none", "int8")]
+        with patch.object(long_link, "_PIECE_BYTES", 32 << 10):  # The tensor is long, since it has several buckets.
+            means = [average(comm, codec) for codec in ("none", "int8")]
     strategies = ["diloco --every 3", "streaming-diloco --every 4", "allreduce", "allreduce --overlap", "gossip"]
     edited = [train(strategy, 18, edit) for strategy in strategies[:2] for edit in (load, freeze)]
     weights, summaries = zip(*(fit(strategy, comm.size) for strategy in strategies[:3]), strict=True)

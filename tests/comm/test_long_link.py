@@ -12,6 +12,7 @@ from anabranch.errors import UsageError
 SCRIPT = Path(__file__).with_name("long_link_ranks.py")
 
 
+# A launch is long, because it opens over thirty sessions, and each connects all ranks again.
 @pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["torch", "mpi"])

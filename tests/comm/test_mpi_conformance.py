@@ -35,6 +35,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     return Runs(tmp_path_factory.mktemp("mpi"))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*CHECKS, "unordered", "staged", "nodes"])
 def test_mpi_communicator_implements_communication_operations_correctly(name: str, ranks: int, runs: Runs) -> None:

@@ -31,6 +31,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     return Runs(tmp_path_factory.mktemp("torch"))
 
 
+@pytest.mark.core
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "ranks"), [(name, ranks) for ranks in (2, 4) for name in checks(ranks)])
 def test_torch_communicator_implements_communication_operations_correctly(name: str, ranks: int, runs: Runs) -> None:

@@ -52,6 +52,7 @@ def assert_errors(results, text):
     assert all(result["error"].startswith("CheckpointError") and text in result["error"] for result in results), results
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("step", [2, 4, 6])  # in a round, at its end, and in a round at the end of an epoch
 def test_transformers_resumes_diloco_exactly_from_another_folder(hf, hf_diloco, tmp_path, step):
     folder, whole = hf_diloco
@@ -140,6 +141,7 @@ def test_transformers_evaluation_loss_is_the_same_during_and_after_training(hf, 
         assert result["losses"][4] == result["final loss"]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_lightning_resumes_diloco_exactly_within_a_round(lit, lit_diloco, tmp_path, epoch):
     folder, whole = lit_diloco

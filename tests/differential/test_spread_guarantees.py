@@ -130,6 +130,7 @@ def test_calling_state_dict_on_one_rank_neither_blocks_nor_affects_training(rank
     )
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("step", range(4, 10))
 @pytest.mark.parametrize("strategy", ["streaming-diloco", "allreduce"])
 def test_resuming_with_compression_and_an_lr_scheduler_gives_identical_weights(ranks, strategy, step):

@@ -88,6 +88,7 @@ def test_mixed_precision_differs_only_by_its_rounding(four):
         assert not torch.equal(sharded, unsharded)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "run",
     [

@@ -24,6 +24,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, li
     return {int(path.stem): json.loads(path.read_text()) for path in folder.glob("*.json")}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*group_collectives.CHECKS, *group_training.CHECKS])
 def test_collectives_and_training_work_through_the_custom_process_group(

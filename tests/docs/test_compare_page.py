@@ -1,4 +1,7 @@
-"""docs/compare.md: the comparisons run, and the documented defaults match the command."""
+"""docs/compare.md: the comparisons run, and the documented defaults match the command.
+
+The page takes a minute, because it has four comparisons. With one seed, the last one would not find its ranking.
+"""
 
 import json
 import math

@@ -1,4 +1,7 @@
-"""docs/extending.md: the example strategies train and pass the conformance checks on all backends."""
+"""docs/extending.md: the example strategies train and pass the conformance checks on all backends.
+
+The page takes half a minute, because its Python runs the contract and a comparison as they are written.
+"""
 
 import json
 from pathlib import Path

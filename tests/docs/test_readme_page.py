@@ -4,12 +4,15 @@ import json
 import math
 from importlib.metadata import distributions
 
+import pytest
 from markdown_pages import read
 from packaging.specifiers import SpecifierSet
 from running import Ran
 from shown_output import assert_shown, pair_outputs
 
 PAGE = "README.md"
+
+pytestmark = pytest.mark.core
 
 
 def test_readme_is_short_and_begins_with_the_install_and_test_commands() -> None:

@@ -1,4 +1,7 @@
-"""docs/tutorial.md: the steps run, and print what the page shows."""
+"""docs/tutorial.md: the steps run, and print what the page shows.
+
+The page takes a minute, because a shortened comparison would print something else.
+"""
 
 import json
 import re

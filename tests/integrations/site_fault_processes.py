@@ -25,6 +25,8 @@ from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
 from anabranch.errors import CommunicationError
 
 FOLDER = Path(sys.argv[1])
+os.setsid()  # The test ends this group, and with it every forked process.
+(FOLDER / "group").write_text(str(os.getpid()))
 os.environ["GLOO_SOCKET_IFNAME"] = "lo"
 torch.set_num_threads(1)
 

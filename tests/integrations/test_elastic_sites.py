@@ -16,7 +16,7 @@ from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.strategies.site_terms import ELASTIC
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
+pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 
 
 @pytest.fixture
@@ -87,7 +87,8 @@ def test_job_waits_below_min_replicas_and_continues_with_a_newcomer(strategy, co
     assert list_contributors(stayer).count("0") <= (2 if "streaming" in strategy else 1)
 
 
-@pytest.mark.parametrize("sites", [1, 3, 16])
+# Sixteen sites in one interpreter take half a minute.
+@pytest.mark.parametrize("sites", [1, 3, pytest.param(16, marks=pytest.mark.full_only)])
 def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch):
     monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(60)))  # The threads share one interpreter.
     replicas = finish(*(start(train, coordinator, site, steps=5, min_replicas=sites) for site in range(sites)))

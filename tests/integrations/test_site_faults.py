@@ -3,29 +3,30 @@
 import os
 import signal
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from time_limits import scale_timeout
+from warm_python import python
 
 HERE = Path(__file__).parent
 SCENARIOS = ["undisturbed", "kill_in_exchange", "kill_shard_in_exchange", "kill_ddp_rank_in_exchange"]
 SCENARIOS += ["kill_before_vote", "freeze", "kill_in_join", "fixed_sites", "lost_worker"]
 
 
+@pytest.mark.core
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_sites_end_with_the_weights_of_a_serial_replay_or_with_an_error(scenario, tmp_path):
-    command = [sys.executable, HERE / "site_fault_processes.py", tmp_path, scenario]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(HERE.parent / "support"), *sys.path])}
+    command = [python(), HERE / "site_fault_processes.py", tmp_path, scenario]
     with (tmp_path / "log").open("w") as log:
-        process = subprocess.Popen(command, env=environment, stderr=log, start_new_session=True)
+        process = subprocess.Popen(command, stderr=log)
     try:
         code = process.wait(scale_timeout(200))
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        with suppress(FileNotFoundError, ProcessLookupError):
+            os.killpg(int((tmp_path / "group").read_text()), signal.SIGKILL)
+        process.kill()
         process.wait()
     assert code == 0, (tmp_path / "log").read_text()

@@ -29,6 +29,7 @@ def script(monkeypatch):
     return importlib.import_module("published_plans")
 
 
+@pytest.mark.full_only  # The fit is long, and changes only with the published losses.
 def test_law_is_the_fit_to_the_published_losses_and_predicts_rows_that_were_left_out(script):
     rows = script.read_rows(script.FOLDER / "loss.csv")
     assert script.fit_law(rows) == pytest.approx(LAW, rel=0.005)

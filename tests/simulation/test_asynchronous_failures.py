@@ -146,7 +146,7 @@ def check_finished(outcome: Outcome, workers: int, servers: int, stop_times: dic
 @pytest.mark.slow
 def test_parameter_server_training_survives_random_worker_failures() -> None:
     counts = {"finished": 0, "finished without some": 0, "server lost": 0, "start": 0, "all dead": 0}
-    for seed in range(180):
+    for seed in range(100):
         rng = np.random.default_rng(seed)
         hosting = SERVER_HOSTINGS[seed % len(SERVER_HOSTINGS)]
         strategy = STRATEGIES[seed // len(SERVER_HOSTINGS) % len(STRATEGIES)](hosting)

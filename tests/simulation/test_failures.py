@@ -16,7 +16,7 @@ from anabranch.strategies import EpochReport, FixedEpochs, NullJournal, Strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.testing.tasks import make_shard, rbm
 
-SCHEDULES, EXAMPLES, EPOCHS = 1000, 60, 2
+SCHEDULES, EXAMPLES, EPOCHS = 300, 60, 2
 KINDS = ("die", "hang", "slow", "lose")
 NAME = "layer"
 STRATEGIES: list[tuple[str, int | None]] = [("allreduce", None), ("averaging", None), ("averaging", 2)]

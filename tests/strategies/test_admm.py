@@ -101,6 +101,7 @@ def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
     return (outputs - targets).square().sum() / len(outputs)
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_admm_converges_to_least_squares_solution() -> None:
     """With a fixed C, fitting C W a + b is a least-squares problem in W and b."""

@@ -58,6 +58,7 @@ def test_every_builtin_strategy_is_assigned_to_a_test_suite() -> None:
     )
 
 
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
 @pytest.mark.parametrize("case", CASES, ids=case_id)

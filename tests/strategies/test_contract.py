@@ -46,6 +46,7 @@ def build(case: tuple[str, int | None], rule: Rule = RULE) -> Strategy:
     return strategy(name, rule, Options(every, local_momentum=0.3 if name == "signsgd" else None))
 
 
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [name for name in CHECKS if name != "resumes"])
 @pytest.mark.parametrize("case", CASES)
@@ -53,6 +54,7 @@ def test_synchronous_strategy_converges_and_is_reproducible(case: tuple[str, int
     CHECKS[check](build(case))
 
 
+@pytest.mark.core
 @pytest.mark.sampled(for_each="case")
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
@@ -62,6 +64,7 @@ def test_resumed_run_is_bitwise_identical(case, objective, rule) -> None:  # typ
     check_resumes_on(build(case, rule), objective)
 
 
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_every_rank_takes_same_number_of_steps_with_unequal_shards(case: tuple[str, int | None]) -> None:

@@ -39,7 +39,10 @@ COMMANDS = {
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Run `COMMANDS` with an extra strategy in the catalog, and return a folder with each output in `NAME.txt`."""
+    """Run `COMMANDS` with an extra strategy in the catalog, and return a folder with each output in `NAME.txt`.
+
+    This is long, because the strategy must be added in a new Python, before the options are built.
+    """
     directory = tmp_path_factory.mktemp("extra_strategy")
     (directory / "own.toml").write_text('[parallel]\nstrategy = "tethered"\npull_strength = 0.25\n')
     path = os.pathsep.join([str(Path(__file__).parent), *sys.path])

@@ -51,6 +51,7 @@ def targets(workers):
     return torch.stack([torch.stack([b.x.mean(0) for e in range(3) for b in one.batches(e)]) for one in shards], 1)
 
 
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",

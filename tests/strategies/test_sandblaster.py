@@ -132,6 +132,7 @@ def test_training_stops_early_at_minimum() -> None:
     assert 2 <= len(results[0].errors) < 40
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("check", ["repeats", "resumes"])
 @pytest.mark.slow
 def test_sandblaster_is_reproducible_and_resumes_from_a_checkpoint(check: str) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import io
 import json
+import os
 import signal
 import sys
 import time
@@ -61,7 +62,7 @@ def use_commands(x):
     run("simulate", *small, "--workers", "1,2", "--out", "sweep")
     strategies = ("--strategies", "allreduce --compress topk:0.5", "--workers", "2")
     run("compare", *small, *strategies, "--budget", "1", "--seeds", "1", "--jobs", "2", "--out", "comparison")
-    run("plan", "--model", "1B", "--tokens", "1B", "--cluster", "h100", "--gpus", "16", "--out", "plan")
+    run("plan", "--model", "125M", "--tokens", "1B", "--cluster", "h100", "--gpus", "16", "--out", "plan")
     return {
         "train": read_weights("single") + read_weights("asynchronous"),
         "predict": Path("predicted.csv").read_bytes().decode(),
@@ -117,7 +118,10 @@ def ask_for_processes():
 
 if __name__ == "__main__":
     features = np.random.default_rng(0).normal(size=(100, 4)).round(3)
-    seen = {"results": use_commands(features) | {"fit": use_fit(features)}, "resume": interrupt_and_resume()}
+    seen = {"results": use_commands(features)}
+    os.environ["ANABRANCH_PAGES"] = "none"  # The commands have written each kind of report.
+    seen["results"]["fit"] = use_fit(features)
+    seen["resume"] = interrupt_and_resume()
     if sys.argv[1] == "win32":  # The other systems use POSIX signals and locks, which have their own tests.
         seen |= {"stop": stop_subprocess(), "processes": ask_for_processes()}
     Path("seen.json").write_text(json.dumps(seen), encoding="utf-8")

@@ -23,7 +23,8 @@ def run_torch(
     """Run Python with the arguments `command` on `ranks` ranks, which rendezvous in `scratch`."""
     from warm_python import python  # imported late, because ranks import this module too
 
+    rank_command = [python(), *command]  # The warm Python adds a variable to the environment when it starts.
     environment = os.environ | {"ANABRANCH_REPORT": str(scratch / f"report-{ranks}"), "OMP_NUM_THREADS": "1"}
     start = ["timeout", "-k", "5", str(scale_timeout(seconds))]
     start += [sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]
-    return subprocess.run([*start, python(), *command], env=environment, capture_output=True, text=True, check=False)
+    return subprocess.run([*start, *rank_command], env=environment, capture_output=True, text=True, check=False)

@@ -71,7 +71,6 @@ def _start_server() -> tuple[str, Any]:
     os.environ[PYTHON_ENV_VAR] = str(folder / "python")
     # This has no effect if an experiment has already started its fork server.
     anabranch.experiments.process.PRELOADED = "warm_cells"
-    os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), *os.environ.get("PYTHONPATH", "").split()])
     return os.environ[PYTHON_ENV_VAR], process
 
 

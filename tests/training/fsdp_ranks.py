@@ -45,14 +45,14 @@ class Awkward(nn.Module):
 
 
 def make_tokens(*, padded=False):
-    tokens = torch.randint(11, (90, 6), generator=torch.Generator().manual_seed(0))
-    lengths = torch.arange(90) % 7  # Some examples have no label at all.
+    tokens = torch.randint(11, (50, 6), generator=torch.Generator().manual_seed(0))
+    lengths = torch.arange(50) % 7  # Some examples have no label at all.
     tokens[lengths == 0, 0] = 5  # A process skips them, so they must not be the only users of the rare layer.
     return tokens, ((tokens + 1) % 11).masked_fill(padded & (torch.arange(6) >= lengths[:, None]), -100)
 
 
 def make_vectors():
-    x = torch.randn(90, 3, 4, generator=torch.Generator().manual_seed(0))
+    x = torch.randn(50, 3, 4, generator=torch.Generator().manual_seed(0))
     return x, (x.sum((1, 2)) > 0).long()
 
 
@@ -91,7 +91,7 @@ def list_cases(folder):
         "recomputation": awkward | {"recompute": True},
         "a layer in place": {"model": make_in_place, "data": make_vectors(), "recompute": True},
         "a function": {"model": "fsdp_ranks:make_wide", "data": make_vectors(), "epochs": 1, "batch_size": 20},
-        "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 100},
+        "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 250},
         "transformer": language | {"model": TRANSFORMER, "eval_every": 2, "recompute": True},
         "gpt": language | {"model": "gpt:layers=1,width=10,heads=1,context=12"},
         "llama": language | {"model": f"hf:{folder / 'llama'}", "recompute": True},

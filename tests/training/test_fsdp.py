@@ -78,6 +78,7 @@ def test_two_sharded_workers_equal_unsharded_ones(folder, name):
     check_equal(name, run_case(folder, 4, 2, name)[0])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ON_THREE)
 def test_three_shards_in_the_users_process_group_equal_one_process(folder, name):
     check_equal(name, run_case(folder, 3, 3, name)[0])

@@ -43,6 +43,7 @@ def test_experiment_runner_does_not_repeat_finished_runs(finished: CompletedRuns
     assert before == {path: path.stat().st_mtime_ns for path in folder.rglob("result.json")}
 
 
+@pytest.mark.core
 def test_interrupted_experiment_resumes_to_bitwise_identical_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,6 +104,7 @@ def test_charts_render_without_clipping_console_errors_or_network_requests(
     assert window.requested_urls() == [pages[kind].as_uri()]
 
 
+@pytest.mark.core
 def test_clicking_legend_entry_toggles_its_line(window: Browser, pages: dict[str, Path]) -> None:
     window.open(pages["run"])
     shown = "document.querySelectorAll('#steps .scatterlayer .trace').length"
