@@ -238,6 +238,8 @@ def simulate(candidate: Candidate, options: argparse.Namespace, cluster: Path, c
     command += ["--workers", counts, "--strategy", candidate.strategy, "--data", options.data]
     command += ["--model", options.model, "--epochs", str(options.epochs), "--finetune-epochs", "0"]
     command += ["--dtype", "float32", "--threads", "1", "--out", str(out)]
+    if options.batch_size:
+        command += ["--batch-size", str(options.batch_size)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise SystemExit(f"{' '.join(command)}\n{done.stdout}{done.stderr}")
@@ -334,6 +336,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--data", default="mnist", help="Dataset of simulated runs. Default: mnist.")
     parser.add_argument("--model", default="mlp", help="Model of simulated runs. Default: mlp.")
     parser.add_argument("--epochs", type=int, default=4, help="Epochs of simulated runs. Default: 4.")
+    parser.add_argument("--batch-size", type=int, help="Batch size of simulated runs. Default: that of `simulate`.")
     parser.add_argument("--steps", type=int, default=200, help="Average steps per worker on MPI. Default: 200.")
     parser.add_argument("--pause", type=float, default=20.0, help="Sleep per minibatch on MPI, in ms. Default: 20.")
     parser.add_argument("--rounds", type=int, default=3, help="Number of rounds on MPI. Default: 3.")

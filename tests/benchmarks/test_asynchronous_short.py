@@ -35,8 +35,12 @@ def kill_one(out: Path, *options: str) -> tuple[dict[str, Any], str]:
     return row, printed
 
 
+@pytest.mark.usefixtures("warm_python")
 def test_downpour_and_load_balancing_keep_throughput_with_a_simulated_straggler(tmp_path: Path) -> None:
-    content, printed = run("stragglers", tmp_path, "--backends", "simulated", "--data", "digits", "--epochs", "4")
+    # With the small default batch of the digits, most of a step is a fixed cost that balancing cannot move.
+    options = ["--backends", "simulated", "--data", "digits", "--batch-size", "100", "--epochs", "8"]
+    options += ["--model", "mlp:64-100-100-100-10"]
+    content, printed = run("stragglers", tmp_path, *options)
     window, served, synchronous, balanced, portions = content["rows"]
     assert [window["server"], served["server"], synchronous["server"]] == ["window", "ranks:1", "synchronous"]
     for row in (window, served):

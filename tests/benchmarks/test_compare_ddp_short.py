@@ -11,7 +11,7 @@ import pytest
 SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "compare_ddp.py"
 NAMES = ["allreduce, MPI", "allreduce, Gloo", "DDP, Gloo", "DDP, Anabranch MPI backend", "no communication"]
 
-pytestmark = pytest.mark.benchmark
+pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]
 
 
 def run(*options: str) -> subprocess.CompletedProcess[str]:

@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 
-pytestmark = pytest.mark.benchmark
+pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]
 
 
 def test_automatically_chosen_parallelism_plan_is_within_ten_percent_of_the_fastest(tmp_path: Path) -> None:

@@ -16,11 +16,12 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
 
 
+# Each candidate starts two new Pythons, because a forked one would share memory with its parent.
 def test_every_candidate_reports_time_and_memory_and_spread_trains_like_ddp(tmp_path: Path) -> None:
     done = run("--rounds=2", "--steps=2", "--every=4", "--width=256", "--layers=2", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
     rows = {row["name"]: row for row in json.loads((tmp_path / "transformer_overhead.json").read_text())["rows"]}
-    assert len(rows) == 10
+    assert len(rows) == 11
     for row in rows.values():
         assert len(row["rounds"]) == 2
         assert row["of_baseline"] > 0

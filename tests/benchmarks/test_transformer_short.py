@@ -10,7 +10,7 @@ import pytest
 
 SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "transformer.py"
 
-pytestmark = pytest.mark.benchmark
+pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]
 
 
 def run(*options: str) -> subprocess.CompletedProcess[str]:
