@@ -98,6 +98,11 @@ def test_run_resumes_after_ctrl_c_and_deletes_its_old_checkpoints(seen_on, syste
 
 
 @with_windows
+def test_commands_write_their_reports_on_windows(seen_on):
+    assert seen_on("win32")["reports"] == ["asynchronous", "comparison", "plan", "single", "sweep"]
+
+
+@with_windows
 def test_subprocess_holds_its_lock_and_stops_with_a_checkpoint_on_windows(seen_on):
     assert seen_on("win32")["stop"] == {"code": 128 + signal.SIGTERM, "locked": [True, True, False], "saved": True}
 

@@ -119,6 +119,7 @@ def ask_for_processes():
 if __name__ == "__main__":
     features = np.random.default_rng(0).normal(size=(100, 4)).round(3)
     seen = {"results": use_commands(features)}
+    seen["reports"] = sorted(path.parent.name for path in Path().glob("*/report.html"))
     os.environ["ANABRANCH_PAGES"] = "none"  # The commands have written each kind of report.
     seen["results"]["fit"] = use_fit(features)
     seen["resume"] = interrupt_and_resume()
