@@ -127,6 +127,7 @@ def test_allreduce_with_groups_and_a_scheduler_equals_torch(make, workers, clip_
     torch.testing.assert_close(weights(result.model), weights(model))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("scheduler", [one_cycle, halving])
 def test_scheduler_with_a_named_optimizer_equals_torch(scheduler):
     model = make_model()

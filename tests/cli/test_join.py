@@ -52,7 +52,7 @@ def launcher(tmp_path):
         yield Launcher(tmp_path, stack)
 
 
-# The runs must be long enough to be killed on their way, and to learn.
+# The runs must be long enough to learn, and to be killed before they end.
 @pytest.mark.processes
 @pytest.mark.parametrize(("strategy", "processes", "epochs"), [("streaming-diloco", 1, 8), ("diloco", 2, 2)])
 def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, processes, epochs, launcher, tmp_path):

@@ -129,6 +129,7 @@ def test_resumed_fit_gives_the_same_module_state_as_an_uninterrupted_fit(
     assert unchanged, "resuming the finished run changed model.safetensors"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("name", "method"), cases(4, METHODS))
 def test_spread_api_gives_identical_module_state_on_all_ranks_and_after_resuming(
     ranks: RankPair, name: str, method: str

@@ -117,6 +117,7 @@ def test_fragments_consist_of_whole_parameters():
     [
         (lambda: DiLoCo(outer_momentum=0.5, outer_optimizer=torch.optim.Adam), "outer_momentum cannot"),
         (lambda: Averaging(outer_optimizer="adam"), "must be a function"),
+        (lambda: StreamingDiLoCo(outer_optimizer="adam"), "must be a function"),
         (lambda: Averaging(balance=True, weight_by_examples=True), "already weights"),
         (lambda: SampledAveraging(weight_by_examples=True), "no effect"),
     ],
