@@ -5,6 +5,7 @@ import shlex
 from dataclasses import dataclass
 
 ASSIGNMENT = re.compile(r"(?P<name>[A-Za-z_]\w*)=(?P<value>.*)", re.DOTALL)
+OPERATOR = re.compile(r"[();<>|&]+")
 CONTROL = {"if", "for", "while", "until", "case", "{", "function", "!"}
 
 
@@ -69,7 +70,7 @@ def _split(argv: list[str]) -> list[list[str]]:
     for token in argv:
         if token in ("&&", ";"):
             parts.append([])
-        elif set(token) <= set("();<>|&") or "$(" in token or "`" in token or (not parts[-1] and token in CONTROL):
+        elif OPERATOR.fullmatch(token) or "$(" in token or "`" in token or (not parts[-1] and token in CONTROL):
             raise NeedsShell(" ".join(argv))
         else:
             parts[-1].append(token)

@@ -34,7 +34,7 @@ from anabranch.utils.option_names import STRATEGY_ALIASES, standardize_arguments
 PAGES = [page for page in pages() if page != "CHANGELOG.md"]
 PAGES += sorted(str(path.relative_to(ROOT)) for path in (ROOT / "examples").iterdir() if path.suffix in (".md", ".py"))
 
-OTHER_PROGRAMS = {"mpirun", "srun", "scancel", "torchrun", "pip", "pytest", "ruff"}
+OTHER_PROGRAMS = {"mpirun", "srun", "scancel", "torchrun", "pip", "pytest", "ruff", ".ci/full"}
 OTHER_OPTIONS = {
     *("--map-by", "--mca", "--oversubscribe", "--with-ft"),  # mpirun
     *("--cpus-per-task", "--distribution", "--ntasks-per-node"),  # Slurm
