@@ -11,6 +11,7 @@ import pytest
 ROOT = Path(__file__).parent.parent.parent
 TRAIN = ["--strategy", "downpour", "--data", "digits", "--model", "mlp", "--epochs", "40", "--learning-rate", "0.1"]
 
+# No test here may use `warm_python`. It lasts for the whole file, and its ranks are not the children of the command.
 pytestmark = pytest.mark.benchmark
 
 
@@ -35,7 +36,6 @@ def kill_one(out: Path, *options: str) -> tuple[dict[str, Any], str]:
     return row, printed
 
 
-@pytest.mark.usefixtures("warm_python")
 def test_downpour_and_load_balancing_keep_throughput_with_a_simulated_straggler(tmp_path: Path) -> None:
     # With the small default batch of the digits, most of a step is a fixed cost that balancing cannot move.
     options = ["--backends", "simulated", "--data", "digits", "--batch-size", "100", "--epochs", "8"]
