@@ -43,6 +43,7 @@ ALIASES = {
     "finished.density": "anabranch.api.density",
     "finished.predictor": "anabranch.api.predictor",
     "fitting": "anabranch",
+    "fitting.interruption": "anabranch.api.interruption",
     "fitting.result": "anabranch.api.result",
     "fitting.spreading": "anabranch.integrations.spread.interface",
     "kernels.products.trial": "anabranch.kernels.products.backends",

@@ -3,8 +3,9 @@
 import difflib
 import re
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from anabranch.utils.formatting import escape_unprintable, shell_quote
@@ -50,7 +51,7 @@ class AnabranchError(Exception):
 
     def in_python(self) -> str:
         """Return the message with options spelled as Python arguments, such as `batch_size` or `resume=True`."""
-        return escape_unprintable(_OPTION.sub(_as_argument, self.marked))
+        return escape_unprintable(_spell_in_python(self.marked))
 
 
 def _as_flag(match: re.Match[str]) -> str:
@@ -61,15 +62,44 @@ def _as_flag(match: re.Match[str]) -> str:
 
 
 def _as_argument(match: re.Match[str]) -> str:
-    return match[1] + ("" if not match[2] else "=True" if match[1] == _RESUME else f"={_as_literal(match[2])}")
+    if match[1] in _CALLER.entry_point.after_strategy():
+        return _as_flag(match)
+    name = _CALLER.entry_point.renamed.get(match[1], match[1])
+    return name + ("" if not match[2] else "=True" if name == _RESUME else f"={_as_literal(match[2])}")
+
+
+def _spell_in_python(message: str) -> str:
+    text = _OPTION.sub(_as_argument, message)
+    for match in _OPTION.finditer(message):
+        if match[1] in _CALLER.entry_point.after_strategy():
+            example = f"allreduce {_as_flag(match)}{'' if match[2] else ' ...'}"
+            return f"{text} (In Python, such options follow the strategy, as in strategy={example!r}.)"
+    return text
 
 
 def _as_literal(value: str) -> str:
     return value if re.fullmatch(r"\d+(\.\d+)?", value) else repr(value)
 
 
+@dataclass(frozen=True)
+class EntryPoint:
+    """The ways in which a Python function takes the options that it has no parameter of the same name for.
+
+    Attributes:
+        renamed: The function's parameter for an option, by the name of the option.
+        after_strategy: Function that returns the options that can only be written after the name of the strategy.
+    """
+
+    renamed: Mapping[str, str] = field(default_factory=dict)
+    after_strategy: Callable[[], Container[str]] = frozenset
+
+
+_ANY_FUNCTION = EntryPoint({"test_data": "test"})
+
+
 class _Caller(threading.local):  # not a ContextVar, which the greenlets of simulated ranks would not inherit
     is_python = False
+    entry_point = _ANY_FUNCTION
 
 
 _CALLER = _Caller()
@@ -77,7 +107,7 @@ _CALLER = _Caller()
 
 def spell_options(message: str) -> str:
     """Spell the `flag` markers in `message` as flags, or as arguments inside `using_python_option_names`."""
-    return escape_unprintable(_OPTION.sub(_as_argument if _CALLER.is_python else _as_flag, message))
+    return escape_unprintable(_spell_in_python(message) if _CALLER.is_python else _OPTION.sub(_as_flag, message))
 
 
 class UsageError(AnabranchError):
@@ -198,9 +228,10 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
 
 
 @contextmanager
-def using_python_option_names() -> Iterator[None]:
+def using_python_option_names(entry_point: EntryPoint = _ANY_FUNCTION) -> Iterator[None]:
     """Spell the options in the block's errors and notices as in Python: `batch_size` instead of `--batch-size`."""
-    was_python, _CALLER.is_python = _CALLER.is_python, True
+    previous = _CALLER.is_python, _CALLER.entry_point
+    _CALLER.is_python, _CALLER.entry_point = True, entry_point
     try:
         yield
     except Interrupted as error:
@@ -212,7 +243,7 @@ def using_python_option_names() -> Iterator[None]:
         # Chaining would print the error twice, the first time with command-line flags.
         raise type(error)(error.in_python()).with_traceback(error.__traceback__) from error.__cause__
     finally:
-        _CALLER.is_python = was_python
+        _CALLER.is_python, _CALLER.entry_point = previous
 
 
 speaking_python = using_python_option_names  # deprecated

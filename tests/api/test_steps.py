@@ -232,7 +232,7 @@ def test_custom_strategy_that_cannot_count_steps_is_rejected():
     [
         ({"epochs": 1, "schedule": "cosine"}, "no effect in a single epoch.*max.steps.24"),
         ({"epochs": 1, "max_steps": 30}, r"ends after 1 epoch \(24 steps\)"),
-        ({"max_steps": 5, "workers": 3}, "synchronize only once"),
+        ({"max_steps": 5, "workers": 3, "strategy": "averaging"}, "synchronize only once"),
         ({"max_steps": 5, "workers": 3, "strategy": "diloco"}, "only once.*step 5 of a round of 8"),
         ({"max_steps": 5, "workers": 3, "strategy": "gossip", "every": 6}, "only once.*step 5 of a round of 6"),
         ({"max_steps": 5, "workers": 3, "strategy": "post-local"}, "never switches"),

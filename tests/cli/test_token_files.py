@@ -77,7 +77,7 @@ FORMS = {
 
 @pytest.mark.parametrize("says", FORMS)
 def test_every_form_gives_the_windows_of_the_text(says, tmp_path):
-    dataset = load(FORMS[says](tmp_path))
+    dataset = load(FORMS[says](tmp_path), rules=6 if FORMS[says] is shards else 7)  # 7 holds out the end of each shard.
     assert says in dataset.preparation.says
     assert (read_all(dataset.train), read_all(dataset.test)) == (list(TEXT[:4480]), list(TEXT[4480:]))
 
@@ -144,7 +144,7 @@ BAD = {
 @pytest.mark.parametrize("message", BAD)
 def test_a_bad_file_is_rejected(message, tmp_path):
     with pytest.raises(DataError, match=message):
-        load(BAD[message](tmp_path))
+        load(BAD[message](tmp_path), model="transformer:layers=1,hidden=8,heads=1,vocabulary=256,sequence_length=8")
 
 
 @pytest.mark.slow

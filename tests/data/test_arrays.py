@@ -48,7 +48,7 @@ def test_memory_mapped_and_in_memory_loading_give_the_same_data(
         (
             {"x": X, "y": Y + 0.5},
             "Row 0 of the label array of {path} has the label 0.5, but labels must be integers. For a "
-            "regression, use --problem regression.",
+            "regression, use problem='regression'.",
         ),
         (
             {"x": X, "y": np.array([0, 1, np.nan, 2])},

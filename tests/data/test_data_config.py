@@ -13,7 +13,7 @@ from anabranch.data.config import DataConfig
 @pytest.mark.parametrize(
     ("function", "used_directly"),
     [
-        (load, {"name_or_path", "narrow", "find_ids", "test"}),
+        (load, {"target", "name_or_path", "narrow", "find_ids", "test"}),
         (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known", "test"}),
         (
             as_dataset,

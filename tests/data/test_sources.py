@@ -114,7 +114,7 @@ def test_implausibly_large_labels_require_an_explicit_class_count(
     if accepted:
         assert load(path).classes == highest + 1
     else:
-        message = f"up to {highest:,}, but there are only 10 examples, .* Number the classes from 0, .* --classes"
+        message = f"up to {highest:,}, but there are only 10 examples, .* Number the classes from 0, .* with classes"
         with pytest.raises(DataError, match=message):
             load(path)
     assert load(path, classes=highest + 1).classes == highest + 1

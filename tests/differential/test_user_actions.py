@@ -4,9 +4,6 @@ import pytest
 import torch
 import user_actions as user
 
-import anabranch
-from anabranch.errors import UsageError
-
 LOOPS = [user.run_fit, user.run_loop, user.run_transformers, user.run_lightning]
 TIMEOUT = 300  # includes importing a framework on a busy machine
 
@@ -78,10 +75,10 @@ def test_optimizer_that_switches_weights_equals_ddp_under_allreduce(ranks):
     assert_equal(ranks.run(user.switch_modes, "allreduce"), ranks.run(user.switch_modes, None))
 
 
-def test_optimizer_that_switches_weights_is_rejected_with_local_steps():
-    module = user.network()
-    with pytest.raises(UsageError, match="ScheduleFree keeps a second set of weights"):
-        anabranch.spread(module, user.ScheduleFree(module.parameters()), "diloco")
+def test_optimizer_that_switches_weights_is_rejected_with_local_steps(ranks):
+    assert all(
+        "ScheduleFree keeps a second set of weights" in result["error"] for result in ranks.run(user.switch_locally)
+    )
 
 
 def test_changing_synchronized_weights_on_one_rank_is_an_error_unless_it_is_undone(ranks):

@@ -279,6 +279,12 @@ def switch_modes(strategy):
     return weights(module)
 
 
+def switch_locally():
+    with launched() as result:
+        switch_modes("diloco")
+    return result
+
+
 def edit_on_first_rank(factor, undone):
     """Multiply the synchronized weights by `factor` on rank 0, within the first round of DiLoCo."""
     optimizer, rows = sgd(module := network()), slice(dist.get_rank(), None, 2)

@@ -99,8 +99,10 @@ def test_search_leads_with_the_strategy_that_reaches_equal_loss_first(bandwidth,
     assert plan.rows[0].equal_loss_seconds == min(row.equal_loss_seconds or math.inf for row in plan.rows)
     assert f"{plan.rows[0].strategy} reaches equal loss first" in " ".join(str(plan).split())
     for name in ("allreduce", "allreduce --compress powersgd", "diloco", "streaming-diloco"):  # the rows of 0.2
+        assert plan[name].strategy == name
         assert plan[name].total_seconds
-    assert plan["streaming-diloco"].strategy.endswith("--compress fp4")
+    (searched,) = [row.strategy for row in plan.rows if row.strategy.startswith("streaming-diloco --every")]
+    assert searched.endswith("--compress fp4")
     assert f"# commands for {plan.rows[0].strategy}\n" in str(plan)
 
 

@@ -35,6 +35,7 @@ def read_options(command):
 
 
 @pytest.mark.parametrize(("gpus", "batch"), [(2, 14), (6, 22), (16, 512), (32, 1024)])
+@pytest.mark.filterwarnings("ignore:.* does not exist on this machine")
 def test_commands_carry_the_batch_the_steps_and_the_layout(gpus, batch):
     plan = make_plan(gpus=gpus, global_batch=batch, coordinator="10.0.0.1:7", data="tokens")
     coordinator, *sites = plan.rows[0].commands
@@ -102,6 +103,7 @@ def test_faster_layout_of_an_own_loop_is_noted():
     assert any("In your own loop" in note for note in plan.notes)
 
 
+@pytest.mark.filterwarnings("ignore:.* does not exist on this machine")
 def test_scripts_pass_a_hostile_path_on_as_one_argument(tmp_path):
     plan = make_plan(gpus=32, data=HOSTILE)
     plan.save(tmp_path)

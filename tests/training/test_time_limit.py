@@ -11,9 +11,11 @@ from torch import nn
 
 import anabranch
 from anabranch.cli.main import main
+from anabranch.training import journal
 from anabranch.training.checkpoint import TIME_LIMIT
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
+from anabranch.utils.notices import Notice
 
 MLP = ["--model", "mlp:64-10", "--epochs", "3"]
 DBN = ["--model", "dbn:64-8-8", "--epochs", "3", "--finetune-epochs", "3"]
@@ -107,3 +109,50 @@ def test_run_stopped_by_patience_does_not_train_further_on_resume():
     options = {"epochs": 20, "patience": 1, "learning_rate": 1e-30}
     before = epochs(fit(max_seconds=1e5, **options).summary)
     assert epochs(fit(max_seconds=1e6, resume=True, **options).summary) == before == [2]
+
+
+@pytest.fixture
+def _impatient(monkeypatch):
+    """Let a time limit end an epoch at once."""
+    monkeypatch.setattr(journal, "MIN_INTERRUPT_SECONDS", 0)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"epochs": None, "max_steps": 30, "workers": 3},
+        {"epochs": None, "max_steps": 30, "eval_every": 20, "keep": "best"},
+        {"strategy": "diloco", "every": 4, "workers": 16, "batch_size": 20},
+        {"strategy": "streaming-diloco", "every": 4, "workers": 2, "epochs": 1},
+    ],
+    ids=str,
+)
+def test_limit_acts_within_an_epoch_and_a_larger_one_continues_without_a_trace(options):
+    with pytest.warns(Notice, match="The time limit ended training after step 1"):
+        stopped = fit(max_seconds=0, **options)
+    assert stopped.summary["tasks"][0][TIME_LIMIT]
+    assert stopped.test_error is not None
+    continued, unlimited = fit(resume=True, **options), fit(out="whole", **options)
+    assert torch.equal(continued.model.weight, unlimited.model.weight)
+    assert continued.losses == unlimited.losses
+    assert continued.summary["tasks"][0]["examples"] == unlimited.summary["tasks"][0]["examples"]
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_limit_acts_within_an_epoch_without_a_run_directory():
+    with pytest.warns(Notice, match="after step 1"):
+        assert fit(max_seconds=0, out=None, workers=2, batch_size=10).summary["tasks"][0]["examples"] == 20
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_impatient")
+def test_dbn_stopped_within_an_epoch_continues_like_an_unlimited_one():
+    assert set(epochs(train(*DBN, "--max-seconds", "0"))) == {1}
+    assert resume("--max-seconds", "inf")["weights_sha256"] == train(*DBN, out="whole")["weights_sha256"]
+
+
+def test_limit_that_cannot_act_gets_a_notice():
+    with pytest.warns(Notice, match="max_seconds has no effect"):
+        fit(max_seconds=100, epochs=1, strategy="downpour", workers=2, batch_size=100, out=None)

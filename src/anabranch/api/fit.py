@@ -14,7 +14,7 @@ from anabranch.api.interruption import InterruptedFlag
 from anabranch.api.options import as_cluster
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
-from anabranch.api.strategy_argument import advise_on_keyword, configure_fit
+from anabranch.api.strategy_argument import FIT, advise_on_keyword, configure_fit
 from anabranch.comm.launchers import World
 from anabranch.comm.native import AllreduceMode
 from anabranch.data import Scale, Source
@@ -34,6 +34,7 @@ from anabranch.simulation.cluster import Cluster
 from anabranch.strategies.parser import StrategyLike
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy
 from anabranch.utils.fields import DefaultInt, to_stored_options
 from anabranch.utils.formatting import quote_csv_field
@@ -52,7 +53,7 @@ def fit(
     *,
     test: Source | None = None,
     loss: Loss | None = None,
-    strategy: StrategyLike = "averaging",
+    strategy: StrategyLike = DEFAULT_STRATEGY,
     every: int | None = None,
     compress: str | None = None,
     workers: int = 1,
@@ -324,7 +325,7 @@ def fit(
             classes the same total weight.
         sample_weight: Weight of each example of `data` in the loss, or the name of the column with these weights.
         subsample: Fraction of the training set to use, for a quick trial.
-        max_seconds: Limit on the training time. Training ends with the last epoch that fits within it.
+        max_seconds: Limit on the training time. Training ends with the last epoch that fits, or within a longer one.
         track: Experiment tracker, "wandb" or "mlflow". The options and every epoch are logged to its active run, or to
             a new run if none is active.
         header: Whether a text table has a header row, "yes" or "no". Default: detected.
@@ -399,7 +400,7 @@ def fit(
     )
     options = _storable_options(options, inputs)
     observers = collect_callbacks(callbacks, on_epoch)
-    with using_python_option_names(), default_modes(device):
+    with using_python_option_names(FIT), default_modes(device):
         config, inputs = configure_fit(inputs, strategy, options)
         return execute_fit(
             config,

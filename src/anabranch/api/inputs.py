@@ -56,6 +56,7 @@ from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.text_data import check_text_inputs, load_text_data
+from anabranch.training.token_sources import suggesting_language_model
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
@@ -187,7 +188,8 @@ class FitInputs:
             dataset = load_text_data(config, self.data, self.test, self.data_note)
             return dataset, UserObjects(loss=ModelLoss(), classifies=False)
         if isinstance(self.model, str | DBN):
-            dataset, model = self._load_dataset(config, comm, None)[0], self.model
+            with suggesting_language_model(config, self.data):
+                dataset, model = self._load_dataset(config, comm, None)[0], self.model
             return dataset, UserObjects() if isinstance(model, str) else UserObjects(lambda *_: model)
         module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
         assert module is not None

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -250,9 +250,9 @@ def _describe_data_change(run_data: DataSplits, scaling: Scaling, data_note: Dat
     if scaling.scale.ndim and len(scaling.scale) != run_data.train.width:
         return f"{run_data.train.width:,} features instead of {len(scaling.scale):,}"
     train = scaling.apply(run_data.train)
+    labeled = replace(data_note.sketch, unlabeled=())  # Rows without a label are not read again.
     differences = [
-        data_note.sketch.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes))
-        for part in held_out
+        labeled.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes)) for part in held_out
     ]
     return None if None in differences else differences[0]
 

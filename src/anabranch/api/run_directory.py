@@ -10,6 +10,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.state import state_tensors
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import matches_saved_cluster
+from anabranch.training.config.resolution import SHORT_RUN_STRATEGY
 from anabranch.training.config.schema import (
     GROUP_OF,
     OPTION_DECLARATIONS,
@@ -31,10 +32,12 @@ def inherit_stored_settings(config: Config) -> Config:
     """
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
-    names = [
-        name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")
-    ]
-    return inherit_settings(config, directory.read_config(), names).with_options(steps="plain")
+    stored, own = directory.read_config(), {"processes", "max_seconds"}
+    if stored.parallel.strategy != SHORT_RUN_STRATEGY:  # The default never stands for another one.
+        own.add("strategy")
+    names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in own]
+    config = inherit_settings(config, stored, names)
+    return config.with_options(steps="plain", strategy=str(config.parallel.strategy))
 
 
 def open_fit_directory(

@@ -9,7 +9,7 @@ from typing import Any
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config, describe_strategy
-from anabranch.errors import UsageError, flag
+from anabranch.errors import EntryPoint, UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import CATALOGUE, UserStrategy, check_is_strategy
 from anabranch.strategies.declaration import has_default_rule, rule_of
@@ -22,6 +22,7 @@ from anabranch.strategies.parser import (
     to_option_arguments,
 )
 from anabranch.training.config.arguments import TRAINING_FLAGS, Arguments, find_custom_flags, parse, to_run_options
+from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.command_line import ArgumentError
@@ -61,6 +62,17 @@ def get_fit_options() -> frozenset[str]:
     return frozenset(map(to_stored_name, parameters)).intersection(GROUP_OF)
 
 
+@cache
+def _list_options_after_strategy() -> frozenset[str]:
+    """Return the options that are neither parameters of `fit` nor of a strategy's class."""
+    names = GROUP_OF.keys() - get_fit_options() - {*list_strategy_options(), "data", "test_data", "model", "strategy"}
+    return frozenset(map(to_standard_name, names))
+
+
+FIT = EntryPoint({"test_data": "test"}, _list_options_after_strategy)
+"""The way in which messages name the options of `fit`."""
+
+
 def configure_fit(
     inputs: FitInputs, strategy: StrategyLike | StrategyWithOptions, options: Mapping[str, Any]
 ) -> tuple[Config, FitInputs]:
@@ -77,7 +89,8 @@ def configure_fit(
     inputs = replace(inputs, strategy=parsed.user_strategy)
     if not (inputs.strategy is None or isinstance(inputs.strategy, type)):
         inputs = replace(inputs, strategy=_with_optimizer_arguments(inputs, inputs.strategy, options))
-    described = describe_strategy(parsed.name if inputs.strategy is None else inputs.strategy)
+    name = DEFAULT_STRATEGY if strategy is DEFAULT_STRATEGY else parsed.name
+    described = describe_strategy(name if inputs.strategy is None else inputs.strategy)
     return build_fit_config(inputs, {**options, **described}), inputs
 
 
@@ -94,7 +107,8 @@ def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
         return None
     stored, (strategy_name, *_) = to_stored_name(name), strategy.split() or [""]
     try:
-        is_option = stored in list_strategy_options() or stored in find_custom_flags(strategy_name)
+        is_option = stored in (*list_strategy_options(), *find_custom_flags(strategy_name))
+        is_option = is_option or to_standard_name(stored) in _list_options_after_strategy()
     except UsageError:  # The strategy is unknown, which the next call reports.
         return None
     if not is_option:

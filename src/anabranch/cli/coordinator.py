@@ -38,7 +38,7 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch coordinator` with the command-line `arguments` until a signal ends it, and return 0."""
-    options = parse_options(Arguments, arguments, "anabranch coordinator", DESCRIPTION)
+    options = parse_options(Arguments, arguments, "anabranch coordinator", DESCRIPTION, main_flag="--listen")
     server = _listen(options.listen)
     host, port = server.getsockname()[:2]
     address = ip_address(host)

@@ -115,7 +115,7 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch plan` with the command-line `arguments` and return the exit code."""
-    options = parse_options(Arguments, arguments, "anabranch plan", DESCRIPTION)
+    options = parse_options(Arguments, arguments, "anabranch plan", DESCRIPTION, main_flag="--model")
     folder = Path(options.out)
     _check_output(folder)
     plan = inspect.unwrap(anabranch.plan)(**_make_parameters(options))  # The wrapper spells options as in Python.

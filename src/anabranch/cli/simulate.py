@@ -72,7 +72,8 @@ def main(arguments: Sequence[str]) -> int:
     _print_notes(*max(stages, key=lambda each: each[0].workers))
     if (config.parallel.threads or 1) > 1 and cluster.nodes.threads == 1 and cluster.nodes.accelerator is None:
         logger.info("--threads does not change simulated times. For that, use --threads-per-worker.")
-    _print_results(_run_with_progress(sweep, stages, traced), options, cluster, folder)
+    strategy = stages[0][0].config.parallel.strategy
+    _print_results(_run_with_progress(sweep, stages, traced), strategy, options, cluster, folder)
     return 0
 
 
@@ -128,8 +129,9 @@ def _print_notes(run: ResolvedRun, stage: SimulationContext) -> None:
         logger.info(idle)
 
 
-def _print_results(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster, folder: Path) -> None:
-    strategy = options.parallel.strategy
+def _print_results(
+    rows: Sequence[Row], strategy: str, options: SimulateArguments, cluster: Cluster, folder: Path
+) -> None:
     title = f"{strategy} on {describe_nodes(rows, cluster.name)}"
     if are_reports_enabled():
         draw_sweep(rows, title, folder / "sweep")

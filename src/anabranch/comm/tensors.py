@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
+from anabranch.utils.copy_on_write import as_bytes
 
 _HASHED_WORDS, _MAX_HASHED_PIECES = 2**13, 32  # Pieces limit the temporaries, but each launches kernels.
 _SCATTER = 0x2545F491  # odd, so that a product loses no bit
@@ -93,7 +94,9 @@ def hash_tensors(tensors: Iterable[Tensor]) -> list[int]:
 
 def hash_on_device(tensor: Tensor) -> Tensor:
     """Return two sums, modulo 2^32, of the 16-bit words of `tensor` times numbers that depend on their positions."""
-    content = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    if tensor.is_meta:
+        return torch.zeros(2, dtype=torch.int32, device="cpu")
+    content = as_bytes(tensor)
     words = content.view(torch.int16) if tensor.itemsize > 1 and len(content) else content
     length = max(_HASHED_WORDS, len(words) // _MAX_HASHED_PIECES)
     total = words.new_zeros(2, dtype=torch.int32)

@@ -43,6 +43,11 @@ class Behavior:
         spreadsheet_notation: Recognize a row of totals, a header of years, (5) and 5- for -5, and limits such as <5.
         checked_tables: Check a table's values before a column is dropped or a transformation is kept. Stratify its
             split and keep duplicates together. Use more kinds of dates, and expand many categories per batch.
+        checked_token_files: Recognize held-out files, masks and indexes in a folder of token ids, check the type of
+            every file, and take the test set from all of them. Read more formats, and refuse other binary files.
+        unlabeled_pretraining: Keep a table's rows without a label for the pretraining of a DBN.
+        adopted_day_order: Find the order of day and month in a separate test table, if the training table has none.
+        allreduce_in_short_runs: Replace the default strategy if it would synchronize only at the end of the run.
     """
 
     line_by_line_tables: bool = False
@@ -62,6 +67,10 @@ class Behavior:
     typed_columns: bool = True
     spreadsheet_notation: bool = True
     checked_tables: bool = True
+    checked_token_files: bool = True
+    unlabeled_pretraining: bool = True
+    adopted_day_order: bool = True
+    allreduce_in_short_runs: bool = True
 
 
 CURRENT = Behavior()

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import isqrt
 
 import torch
 from torch import Tensor
 
-from anabranch.data.examples import CHUNK_ROWS, Examples, check_finite
+from anabranch.data.examples import CHUNK_ROWS, Examples, check_finite, join_features
 from anabranch.data.labels import integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
@@ -136,6 +137,7 @@ class Dataset:
         shape: (channels, height, width) for images, or any other shape in which the source stores an example.
         validation: Examples that are evaluated during training but not trained on. See `with_validation_split`.
         partitions: Statistics of the full training set if each rank holds only its own partition.
+        unlabeled: Rows of a table that have no label, on which a DBN is pretrained too.
 
     Example:
         >>> import torch
@@ -155,6 +157,17 @@ class Dataset:
     shape: tuple[int, ...] | None = None
     validation: Examples | None = None
     partitions: Partitions | None = None
+    unlabeled: Examples | None = None
+
+    @property
+    def for_pretraining(self) -> "Dataset":
+        """The dataset on which a DBN is pretrained. If there are unlabeled rows, it has them too, and no labels."""
+        return self if self.unlabeled is None else self._with_unlabeled
+
+    @cached_property
+    def _with_unlabeled(self) -> "Dataset":
+        train, test = join_features(self.train, self.unlabeled), replace(self.test, labels=None, weights=None)
+        return replace(self, train=train, test=test, validation=None, classes=0, unlabeled=None)
 
     @property
     def examples(self) -> int:
@@ -196,9 +209,11 @@ class Dataset:
         return self.map_splits(lambda part: part if part is test and part.max_batch else replace(part, max_batch=size))
 
     def map_splits(self, change: Callable[[Examples], Examples]) -> "Dataset":
-        """Return a copy with `change` applied to the training, test and validation examples."""
-        validation = None if self.validation is None else change(self.validation)
-        return replace(self, train=change(self.train), test=change(self.test), validation=validation)
+        """Return a copy with `change` applied to the training, test, validation and unlabeled examples."""
+        validation, unlabeled = (None if part is None else change(part) for part in (self.validation, self.unlabeled))
+        return replace(
+            self, train=change(self.train), test=change(self.test), validation=validation, unlabeled=unlabeled
+        )
 
     def align_labels(self, outputs: int | None) -> "Dataset":
         """Return the dataset with 1-based class labels if the model has an extra output for an unused class 0.

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
-from anabranch.data.examples import Examples, IdType
+from anabranch.data.examples import Examples, IdType, join_features
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
@@ -23,7 +23,7 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
 from anabranch.data.tensors import ImageShape, index_origin
 from anabranch.data.wrapped_rows import has_computed_order
-from anabranch.errors import DataError, UsageError, flag, unknown_name
+from anabranch.errors import DataError, UsageError, flag, spell_options, unknown_name
 from anabranch.seeding import generator
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, skip_repeated_notices
@@ -60,6 +60,7 @@ class DataSplits:
         targets: Scaling that was applied to the regression targets.
         table: Column types, if the data are a table that has them.
         pooled: Unencoded training examples from the partitions of all ranks, to which a typed encoding is fitted.
+        unlabeled: Rows without a label, on which a DBN is pretrained too.
     """
 
     name: str
@@ -78,11 +79,17 @@ class DataSplits:
     targets: Scaling | None = None
     table: TableSchema | None = None
     pooled: Examples | None = None
+    unlabeled: Examples | None = None
+
+    @property
+    def fitted(self) -> Examples:
+        """The examples to which the features' preprocessing is fitted: the training set and any unlabeled rows."""
+        return join_features(self.train, self.unlabeled)
 
     def map_splits(self, change: Callable[[Examples], Examples]) -> "DataSplits":
-        """Return a copy with `change` applied to the training, test and validation examples."""
-        test, validation = (part and change(part) for part in (self.test, self.validation))
-        return replace(self, train=change(self.train), test=test, validation=validation)
+        """Return a copy with `change` applied to the training, test, validation and unlabeled examples."""
+        test, validation, unlabeled = (part and change(part) for part in (self.test, self.validation, self.unlabeled))
+        return replace(self, train=change(self.train), test=test, validation=validation, unlabeled=unlabeled)
 
     each = map_splits  # deprecated
 
@@ -93,7 +100,8 @@ class DataSplits:
         """
 
         def scaled(part: Examples) -> Examples:
-            assert part.labels is not None
+            if part.labels is None:
+                return part
             original = self.targets.restore_targets(part.labels) if self.targets else part.labels
             return replace(part, labels=scaling.transform(original))
 
@@ -116,12 +124,14 @@ class RawSplits(DataSplits):
         categories: Categories of the text columns; None if there are neither text columns nor missing values.
         is_regression: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
         stored_dtype: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
+        unlabeled_rows: Number of rows at the end of `train` whose labels are only placeholders.
     """
 
     narrowed: bool = False
     categories: CategoryNames | None = None
     is_regression: bool = False
     stored_dtype: torch.dtype | None = None
+    unlabeled_rows: int = 0
 
 
 Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
@@ -159,7 +169,7 @@ def assemble(
         division = _encode_typed(_pool_table(division, parts, config, pool), parts, config, scale)
         scaling = affine(1.0, description=describe_scaling(division.encoding, _get_table_scale(scale, config)))
     else:
-        division, scaling = pool(division, scale) if pool else (division, fit(scale, division.train, division.kind))
+        division, scaling = pool(division, scale) if pool else (division, fit(scale, division.fitted, division.kind))
     if ids:
         scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if config.binarise:
@@ -171,7 +181,7 @@ def assemble(
         scaling,
         class_names=division.class_names,
         says=_summarize(division, held_out, scaling),
-        notes=division.notes,
+        notes=tuple(map(spell_options, division.notes)),
         columns=division.columns,
         kind=division.kind,
         label_column=division.label_column,
@@ -180,7 +190,10 @@ def assemble(
         shape=division.shape if ids else None,
         table=division.table,
     )
-    return Dataset(name, train, test, division.classes, division.image_shape, preparation, division.shape)
+    unlabeled = division.unlabeled and scaling.apply(division.unlabeled, config.dtype)
+    return Dataset(
+        name, train, test, division.classes, division.image_shape, preparation, division.shape, unlabeled=unlabeled
+    )
 
 
 def _is_typed_table(parts: RawSplits) -> bool:
@@ -249,7 +262,10 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
         column = f" (column '{division.label_column}')" if division.label_column else ""
         targets = describe_classes(division.class_names) + column
     held_out_name = "test" if division.validation is None else "validation"
-    return f"{len(division.train):,} training and {len(held_out):,} {held_out_name} examples, {contents}; {targets}"
+    counts = f"{len(division.train):,} training"
+    if division.unlabeled:
+        counts += f", {len(division.unlabeled):,} unlabeled"
+    return f"{counts} and {len(held_out):,} {held_out_name} examples, {contents}; {targets}"
 
 
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
@@ -279,7 +295,13 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
         )
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
-    train, test, validation = parts.train, parts.test, None
+    train, test, validation, unlabeled = parts.train, parts.test, None, None
+    if parts.unlabeled_rows:
+        labeled_rows, other_rows = torch.arange(len(train)).tensor_split([len(train) - parts.unlabeled_rows])
+        unlabeled = replace(_select(train, other_rows), labels=None, weights=None)
+        if 0 < config.subsample < 1 and len(unlabeled) > 1:
+            unlabeled = split(unlabeled, config.seed, config.subsample, _SAMPLE_STREAM)[1]
+        train = _select(train, labeled_rows)
     if test is None and config.test_fraction is not None:
         choose = None
         if config.behavior.checked_tables and _is_typed_table(parts):
@@ -291,9 +313,8 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
     class_names = parts.class_names or integer_class_names(0, classes)
-    return replace(
-        parts, name=name, train=train, test=test, validation=validation, classes=classes, class_names=class_names
-    )
+    splits = replace(parts, train=train, test=test, validation=validation, unlabeled=unlabeled)
+    return replace(splits, name=name, classes=classes, class_names=class_names)
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
@@ -312,7 +333,7 @@ def _encode_untyped(division: DataSplits, parts: RawSplits, config: DataConfig) 
     """Return the splits with categories one-hot encoded, missing values imputed and regression targets scaled."""
     if config.categorical or parts.categories is not None:
         words = parts.categories or {}
-        encoding = fit_encoding(division.train, words, division.columns, categorical=config.categorical)
+        encoding = fit_encoding(division.fitted, words, division.columns, categorical=config.categorical)
         division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, torch.float64)
     if parts.is_regression and division.train.labels is not None:
         division = division.with_targets(
@@ -335,7 +356,7 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
     raw, is_supervised = pooled or division.train, division.train.labels is not None and not config.generative
 
     def fit_with(options: FitOptions) -> tuple[Encoding, Examples, Scaling | None]:
-        encoding = fit_typed_encoding(raw, words, division.columns, options)
+        encoding = fit_typed_encoding(pooled or division.fitted, words, division.columns, options)
         train: Examples = code_examples(raw, words, encoding, quiet=True)
         has_targets = parts.is_regression and raw.labels is not None
         if has_targets and not options.checked:

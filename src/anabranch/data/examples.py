@@ -249,6 +249,14 @@ def in_memory(
     return Examples(values, labels)
 
 
+def join_features(first: Examples, second: Examples | None) -> Examples:
+    """Return the rows of two sets with the same scaling, without labels. Return `first` if `second` is None."""
+    if second is None:
+        return first
+    features = torch.cat([part.features if part.rows is None else part.features[part.rows] for part in (first, second)])
+    return replace(first, features=features, labels=None, weights=None, rows=None, origin=None)
+
+
 def check_finite(x: Tensor, rows: Tensor | None, data_name: str) -> None:
     """Raise `DataError` if the feature matrix `x` contains a NaN or an infinite value.
 

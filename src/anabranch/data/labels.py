@@ -152,8 +152,8 @@ def check_plausible_classes(classes: int, examples: int, high: int, name: str) -
     if classes > max(examples, PLAUSIBLE_CLASSES):
         raise DataError(
             f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples, so they are unlikely "
-            f"to be class indices. Number the classes from 0, or set their count with {flag('classes')} (classes= in "
-            f"anabranch.data.load). For a regression, use {flag('problem', 'regression')}."
+            f"to be class indices. Number the classes from 0, or set their count with {flag('classes')}. For a "
+            f"regression, use {flag('problem', 'regression')}."
         )
 
 

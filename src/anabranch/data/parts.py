@@ -127,6 +127,7 @@ def from_content(
         is_regression=regressed,
         stored_dtype=stored,
         table=content.table,
+        unlabeled_rows=content.unlabeled,
     )
 
 

@@ -8,6 +8,7 @@ a table, an encoding that includes the scaling, and the logarithm of targets. On
 Format 6 adds how a language model's text was read. Only runs that convert their file or add start tokens write it.
 Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids write it.
 Format 8 adds a column's `notation`, the day of the month, and the correction of a logarithmic target.
+Format 9 adds the fingerprint of the unlabeled rows on which a DBN is pretrained.
 """
 
 import json
@@ -27,7 +28,8 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT, _TOKEN_FORMAT, _TEXT_FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 8, 7, 6, 5, 4, 3, 2
+FORMAT = 9
+_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, _TEXT_FORMAT, _TOKEN_FORMAT, _NOTATION_FORMAT = range(2, 9)
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,7 @@ class Preparation:
         shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
         table: Types and writing conventions of the columns, if the data are a table with column types.
         text: Reading of a language model's text. None for other data, and for a file that is used as it is.
+        file_roles: Lines that say which files of a folder are trained on and held out. They are not stored.
     """
 
     scaling: Scaling
@@ -86,6 +89,7 @@ class Preparation:
     shape: tuple[int, ...] | None = None
     table: TableSchema | None = None
     text: TextReading | None = None
+    file_roles: tuple[str, ...] = ()
 
     @property
     def description(self) -> str:
@@ -178,15 +182,17 @@ class DataRecord:
 
     def as_json(self) -> str:
         """Serialize the dataset's fingerprint and preprocessing as the JSON text of `data.json`."""
-        sketch = asdict(self.sketch)
+        sketch = self.sketch.as_dict()
         # The counts are repeated at the top level, where format 1 has them.
-        counts = {name: count for name, count in sketch.items() if name != "values"}
+        counts = {name: count for name, count in sketch.items() if name not in ("values", "unlabeled")}
         content = {"format": self._format, **counts, "sketch": sketch}
         return json.dumps(content | (self.preparation.as_json() if self.preparation else {}))
 
     @property
     def _format(self) -> int:
         """The oldest `data.json` format version that can represent this dataset's preprocessing."""
+        if self.sketch.unlabeled:
+            return FORMAT
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
         if preparation.text:
@@ -197,7 +203,7 @@ class DataRecord:
             or any(column.date and column.date.monthly for column in preparation.encoding)
             or getattr(preparation.targets, "correction", None) is not None
         ):
-            return FORMAT
+            return _NOTATION_FORMAT
         if preparation.table or isinstance(preparation.targets, LogScaling):
             return _TYPED_FORMAT
         if preparation.scaling.ids:

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict, dataclass
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -27,6 +28,7 @@ class Fingerprint:
         features: Number of features per example.
         classes: Number of classes. 0 for unlabeled data.
         values: Weighted row sums of the features and labels of a sample of the training and test examples.
+        unlabeled: The number of rows without a label, and then their sums. Empty if there are none.
     """
 
     examples: int
@@ -34,10 +36,15 @@ class Fingerprint:
     features: int
     classes: int
     values: tuple[tuple[float, ...], ...]
+    unlabeled: tuple[tuple[float, ...], ...] = ()
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields by name. Without unlabeled rows, they are those of earlier releases."""
+        return {name: value for name, value in asdict(self).items() if value or name != "unlabeled"}
 
     def as_json(self) -> str:
         """Serialize the fingerprint as JSON text that `from_json` can read."""
-        return json.dumps(asdict(self))
+        return json.dumps(self.as_dict())
 
     @classmethod
     def from_json(cls, text: str) -> "Fingerprint":
@@ -48,7 +55,8 @@ class Fingerprint:
         """
         try:
             content = json.loads(text)
-            return cls(**content | {"values": tuple(map(tuple, content["values"]))})
+            sums = {name: tuple(map(tuple, content[name])) for name in ("values", "unlabeled") if name in content}
+            return cls(**content | sums)
         except (TypeError, KeyError) as error:
             raise ValueError("The dataset fingerprint has missing or invalid fields") from error
 
@@ -58,6 +66,8 @@ class Fingerprint:
             expected, actual = getattr(self, name), getattr(other, name)
             if expected != actual:
                 return f"{actual:,} {name.replace('_', ' ')} instead of {expected:,}"
+        if self.unlabeled[:1] != other.unlabeled[:1] or not all(map(_close, self.unlabeled, other.unlabeled)):
+            return "different unlabeled rows"
         if len(self.values) == len(other.values) and all(map(_close, self.values, other.values)):
             return None
         # Earlier releases could not rewind a stream by its state, and then stored only the test set's values.
@@ -66,13 +76,16 @@ class Fingerprint:
         return "different values"
 
 
-def compute_fingerprint(train: Examples, test: Examples, classes: int) -> Fingerprint:
+def compute_fingerprint(
+    train: Examples, test: Examples, classes: int, unlabeled: Examples | None = None
+) -> Fingerprint:
     """Compute the fingerprint of a dataset from its scaled training and test examples.
 
     Raises:
         DataError: A sampled row of memory-mapped features has a NaN or an infinite value.
     """
-    return Fingerprint(len(train), len(test), train.width, classes, (*_values(train), *_values(test)))
+    others = () if unlabeled is None else ((float(len(unlabeled)),), *_values(unlabeled))
+    return Fingerprint(len(train), len(test), train.width, classes, (*_values(train), *_values(test)), others)
 
 
 Sketch = Fingerprint  # deprecated

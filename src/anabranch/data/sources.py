@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -34,7 +34,8 @@ from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
 from anabranch.data.tables.separate_test import add_test_file
 from anabranch.data.tensors import Array
-from anabranch.errors import UsageError, flag, unknown_name
+from anabranch.errors import EntryPoint, UsageError, flag, unknown_name, using_python_option_names
+from anabranch.utils.fields import DefaultStr
 from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -42,6 +43,7 @@ from anabranch.utils.torch_modes import with_default_modes
 
 T = TypeVar("T")
 
+_DEFAULT_PROBLEM = cast(Problem, DefaultStr("classification"))
 _RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these files.
 
 _UNTYPED_LOADERS: WeakKeyDictionary[Dataset, Callable[[], Dataset]] = WeakKeyDictionary()
@@ -51,6 +53,11 @@ A modified copy of the dataset has no entry, because loading it again would lose
 """
 
 
+LOAD = EntryPoint({"test_data": "test", "categorical": "categorical_columns", "numeric": "numeric_columns"})
+"""The way in which messages name the arguments of `load`."""
+
+
+@using_python_option_names(LOAD)
 @with_default_modes
 def load(
     name_or_path: str,
@@ -62,11 +69,12 @@ def load(
     validation_fraction: float = 0.0,
     regression: bool = False,
     labels: str | None = None,
+    target: str | None = None,
     header: Header | None = None,
     rules: Rules = STABLE_RULES,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
-    problem: Problem | None = "classification",
+    problem: Problem | None = _DEFAULT_PROBLEM,
     ignore: Sequence[str] = (),
     sample_weight: str | None = None,
     subsample: float = 1.0,
@@ -94,9 +102,11 @@ def load(
         regression: Whether the labels are targets for a custom loss, which keep their values and shape. One
             non-negative integer per example is still treated as a class index.
         labels: Name of the column or array that holds the labels. Default: detected.
+        target: Column to predict, instead of `labels`. The table is then read as `fit("mlp", target=...)` reads it:
+            with the current rules, with robust scaling, and as a regression if the values suggest one.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 6,
-            it is read as `train` and `fit` read it.
+        rules: Version of the loading behavior. Without `target`, a table by default gets the inputs that release 0.2
+            gave it. 7 is the version of `train` and `fit`.
         dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
         narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.
             Otherwise they are divided by their maximum, like integer arrays passed from Python.
@@ -125,12 +135,28 @@ def load(
         >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
         (1438, 359, 10, (8, 8))
     """
-    config = build_config(arguments := dict(locals()))
+    arguments = dict(locals())
+    if target is not None:
+        arguments |= _choose_target_defaults(target, arguments)
+    config = build_config(arguments)
     load_with = partial(_load, name_or_path, test, narrow=narrow, find_ids=find_ids)
     dataset = load_with(config)
     if has_column_types(dataset) and test is None and not _name_typed_options(config):
         _UNTYPED_LOADERS[dataset] = partial(load_with, build_config(arguments | {"rules": UNTYPED_RULES}))
     return dataset
+
+
+def _choose_target_defaults(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `load` that `target` sets, unless the caller has."""
+    if arguments["labels"] is not None:
+        raise UsageError("target and labels both name the column to predict. Remove one of them.")
+    chosen: dict[str, Any] = {"labels": target}
+    chosen["rules"] = CURRENT_RULES if arguments["rules"] is STABLE_RULES else arguments["rules"]
+    if arguments["problem"] is _DEFAULT_PROBLEM and arguments["classes"] is None and not arguments["regression"]:
+        chosen["problem"] = "auto"
+    if arguments["scale"] == "auto" and not (arguments["generative"] or arguments["binarise"]):
+        chosen["scale"] = "robust" if translate_rules(chosen["rules"]).typed_columns else "standard"
+    return chosen
 
 
 def _load(name: str, test: str | None, config: DataConfig, *, narrow: bool, find_ids: FindIds | None) -> Dataset:
@@ -212,6 +238,7 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
         spreadsheet_notation=behavior.spreadsheet_notation,
         checked=behavior.checked_tables,
         problem="regression" if arguments.get("regression") else arguments["problem"],
+        keep_unlabeled=behavior.unlabeled_pretraining and arguments["generative"] and arguments.get("pool") is None,
     )
     config = DataConfig(**options, schema=schema, behavior=behavior)
     if not config.behavior.typed_columns and (names := _name_typed_options(config)):

@@ -4,8 +4,8 @@ import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
-from itertools import accumulate
+from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
 
 import numpy as np
 import torch
@@ -23,6 +23,48 @@ EVALUATED_TOKENS = 1 << 18
 
 _LEAST_EVALUATED_WINDOWS = 64
 _OPEN_FILES = 64  # Each mapping holds a file descriptor, and a corpus can have thousands of files.
+
+
+@dataclass(frozen=True)
+class Spans:
+    """A sequence of numbers of windows, which has one range for each file."""
+
+    ranges: tuple[range, ...]
+
+    @cached_property
+    def _firsts(self) -> list[int]:
+        return [0, *accumulate(map(len, self.ranges))]
+
+    def __len__(self) -> int:
+        return self._firsts[-1]
+
+    def __getitem__(self, index: int) -> int:
+        number = bisect_right(self._firsts, index) - 1
+        return self.ranges[number][index - self._firsts[number]]
+
+    def split_off_end(self, count: int) -> tuple["Spans", "Spans"]:
+        """Return the windows before the last `count`, and those."""
+        return self._split([max(0, len(self) - count - first) for first in self._firsts[:-1]])
+
+    def split_off_each_end(self, count: int) -> tuple["Spans", "Spans"]:
+        """Return the rest, and up to `count` windows from the ends of all files, in proportion to their sizes.
+
+        Each file keeps a window. Each also gives one, if `count` suffices for that.
+        """
+        spare = [max(0, len(span) - 1) for span in self.ranges]
+        least = [min(1, each) for each in spare]
+        if sum(least) > count:
+            least = [0] * len(spare)
+        bounds = [0, *accumulate(each - one for each, one in zip(spare, least, strict=True))]
+        shared = min(count - sum(least), bounds[-1])
+        shares = [stop - first for first, stop in pairwise(bound * shared // max(1, bounds[-1]) for bound in bounds)]
+        return self._split(
+            [len(span) - one - share for span, one, share in zip(self.ranges, least, shares, strict=True)]
+        )
+
+    def _split(self, kept: Sequence[int]) -> tuple["Spans", "Spans"]:
+        pairs = list(zip(self.ranges, kept, strict=True))
+        return Spans(tuple(span[:count] for span, count in pairs)), Spans(tuple(span[count:] for span, count in pairs))
 
 
 class Corpus:
@@ -57,6 +99,10 @@ class Corpus:
 
     def __len__(self) -> int:
         return self._firsts[-1]
+
+    def list_spans(self) -> Spans:
+        """Return the numbers of all windows, with one range for each part."""
+        return Spans(tuple(range(first, stop) for first, stop in pairwise(self._firsts)))
 
     def describe(self) -> str:
         """Return how the ids are stored, such as "2 files of uint16 ids, as the llm.c header says"."""
@@ -94,7 +140,8 @@ class Corpus:
     def _make_id_error(self, window: int, offset: int, value: int) -> DataError:
         number, row, position = self._locate(window)
         part = self.parts[number]
-        name, is_raw = (part.path, bool(part.reason)) if isinstance(part, TokenFile) else (self.name, False)
+        name = part.path if isinstance(part, TokenFile) else self.name
+        is_raw = isinstance(part, TokenFile) and part.reason and not part.copy
         where = f"position {position + offset:,}" + (f" of row {row:,}" if len(part.shape) == 2 else "")
         remedy = "Remove padding and masks" if value < 0 else "Use the model's tokenizer, or a larger vocabulary"
         return DataError(
@@ -121,15 +168,14 @@ class TokenWindows(Examples):
     """
 
     corpus: Corpus = field(kw_only=True)
-    span: range = field(kw_only=True)
+    span: Spans = field(kw_only=True)
 
     @classmethod
     def from_corpus(cls, corpus: Corpus) -> "TokenWindows":
         """Return all windows of `corpus`."""
         empty = torch.empty(0, corpus.context, dtype=torch.int64)
-        return cls(empty, mapped=True, uncounted=True, ids="int64", corpus=corpus, span=range(0)).select(
-            range(len(corpus))
-        )
+        span = corpus.list_spans()
+        return cls(empty, mapped=True, uncounted=True, ids="int64", corpus=corpus, span=span).select(span)
 
     @property
     def has_computed_order(self) -> bool:
@@ -141,7 +187,7 @@ class TokenWindows(Examples):
         """False, because the labels are the windows."""
         return False
 
-    def select(self, span: range, count: int | None = None) -> "TokenWindows":
+    def select(self, span: Spans, count: int | None = None) -> "TokenWindows":
         """Return the corpus's windows with the numbers `span`, or at most `count` evenly spaced ones of them."""
         count = len(span) if count is None else min(count, len(span))
         placeholder = torch.zeros((), dtype=torch.int64).expand(count, self.width)

@@ -101,7 +101,7 @@ class Attachment:
         wrappers = [part for part in wrapper.modules() if isinstance(part, DistributedDataParallel)]
         options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
         self.site: DDPSite | None = None
-        self.is_site = options.get("store") is not None or bool(options.get("survive"))
+        self.is_site = names_sites(options)
         # A running job replaces the weights of a site that joins it.
         self._loaded_checksums = self._compute_checksums() if self.is_site else None
         if self.is_site:
@@ -357,6 +357,11 @@ class Attachment:
 
     def _compute_checksums(self) -> list[int]:
         return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+def names_sites(options: Mapping[str, Any]) -> bool:
+    """Return whether the `options` of `spread` make the trainer one site of a job whose sites may fail and join."""
+    return options.get("store") is not None or options.get("join") is not None or bool(options.get("survive"))
 
 
 def _find_site_group(

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings
+from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.parser import StrategyLike
 from anabranch.utils.notices import notice
@@ -78,7 +78,7 @@ class SpreadCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
         """Attach the strategy, and restore its state if the trainer resumes."""
-        if self._settings.options.get("store") is not None or self._settings.options.get("survive"):
+        if names_sites(self._settings.options):
             raise UsageError(
                 "Lightning cannot skip to the step of a running job, so it does not support store or survive. Use "
                 "anabranch.spread in your own loop, or the callback for transformers."

@@ -11,11 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from anabranch.comm.tensors import hash_on_device
 from anabranch.errors import UsageError
 from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters, to_local
 from anabranch.models.frozen import copy_values, find_frozen
-from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
+from anabranch.utils.copy_on_write import can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -23,7 +24,6 @@ _NON_PERSISTENT = ":non-persistent"
 FROZEN = ":frozen"  # The parameter was trainable at the start and was frozen later.
 UNTRAINED = ":untrained"
 _EXTRA_STATE = "_extra_state"
-_FINGERPRINT_CHUNK = 2**18  # words; limits the size of temporary tensors
 
 
 def state_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -90,14 +90,14 @@ class _Baseline:
 
     def __init__(self, tensor: Tensor) -> None:
         self._copy = lazy_clone(tensor) if is_copy_on_write(tensor) and can_share(tensor) else None
-        self._fingerprint = fingerprint(tensor) if self._copy is None else None
+        self._hash = hash_on_device(tensor) if self._copy is None else None
 
     def matches(self, tensor: Tensor) -> bool:
         if self._copy is not None:
             if is_shared(self._copy, tensor):
                 return True
-            self._fingerprint, self._copy = fingerprint(self._copy), None
-        return is_identical(self._fingerprint, fingerprint(tensor))
+            self._hash, self._copy = hash_on_device(self._copy), None
+        return is_identical(self._hash, hash_on_device(tensor))
 
 
 class ModuleState:
@@ -342,15 +342,3 @@ def _is_writable(buffer: Tensor, restored: set[int]) -> bool:
 
 def _same_shape_and_dtype(a: Tensor, b: Tensor) -> bool:
     return (a.shape, a.dtype) == (b.shape, b.dtype)
-
-
-def fingerprint(tensor: Tensor) -> Tensor:
-    """Return a hash of the contents of `tensor`, computed on its device, for detecting modifications.
-
-    Version counters would miss changes that are made through `.data`.
-    """
-    content = as_bytes(tensor)
-    aligned = len(content) and not (len(content) % 4 or content.storage_offset() % 4)
-    chunks = torch.split(content.view(torch.int32) if aligned else content, _FINGERPRINT_CHUNK)
-    # Changes that cancel in one sum show in the other.
-    return torch.stack([torch.stack([words.sum(), words.int().square().sum()]) for words in chunks]).sum(0)

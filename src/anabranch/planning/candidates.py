@@ -32,8 +32,13 @@ SEARCHED = (
     ),
     # fp4 is its default. Without it in the name, the row would look uncompressed beside the others.
     tuple(f"streaming-diloco --every {period} --compress fp4" for period in PERIODS),
+    ("diloco",),
+    ("streaming-diloco",),
 )
-"""The variants of each row of a plan without given strategies, the most cautious first."""
+"""The variants of each row of a plan without given strategies, the most cautious first.
+
+Programs rely on the rows allreduce, allreduce with PowerSGD, diloco and streaming-diloco.
+"""
 SGD = Rule("sgd")
 """The optimizer of strategies that do not support AdamW."""
 

@@ -2,10 +2,12 @@
 
 import math
 from os import PathLike, fspath
+from os.path import exists, expanduser
 from typing import Any
 
 from anabranch.comm.membership.board import Coordinator
-from anabranch.errors import UsageError, flag, using_python_option_names
+from anabranch.data import SOURCES
+from anabranch.errors import UsageError, flag, spell_options, using_python_option_names
 from anabranch.planning.candidates import SEARCHED, list_compared, parse_strategies
 from anabranch.planning.commands import Job, name_model
 from anabranch.planning.figures import rank_row
@@ -19,6 +21,7 @@ from anabranch.planning.workers import divide_cluster
 from anabranch.simulation.cluster import Cluster, customize_cluster
 from anabranch.strategies.parser import Strategies
 from anabranch.utils.keywords import suggesting_keywords
+from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
 _DTYPES = {"float64": "fp64", "float32": "fp32", "bfloat16": "bf16", "bf16-mixed": "bf16", "float16": "fp16"}
@@ -165,6 +168,8 @@ def plan(
     # Only a GPU without bf16 gets fp16 by default, and then only the user's own loop can train.
     is_half = step.layout.value_bytes == 2 and (step.layout.dtype != "bf16" or name in ("bf16", "bfloat16"))
     path = None if data is None else fspath(data)
+    if path is not None and path not in SOURCES and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
+        notice(f"{path} does not exist on this machine. The commands need it on every machine that runs them.")
     job = Job(model_name or "", topology, batch // topology.workers, num_steps, path, coordinator, is_half)
     planner = Planner(profile, job, fixed, step, measured, price)
     outcomes = [planner.choose(group) for group in groups]
@@ -178,7 +183,9 @@ def plan(
     if hardware.nodes.sites > 1 and not described.network.between_sites and None in (bandwidth, latency):
         notes.append(f"{hardware.name} has no link between sites, so its defaults are those of h100-sites.")
     if topology.workers > 1 and any(len(group) > 1 for group in groups):
-        notes.append("A row has the best period that was tried. To see others, list them in --strategies.")
+        notes.append(
+            f"A row with --every has the best period that was tried. To see others, list them in {flag('strategies')}."
+        )
     notes += describe_assumptions(topology, has_half_gradients=is_half)
     return Plan(
         model=profile.name,
@@ -200,7 +207,7 @@ def plan(
         latency=topology.link.latency,
         device_memory=device.memory if device else None,
         rows=rows,
-        notes=tuple(notes),
+        notes=tuple(map(spell_options, notes)),
     )
 
 

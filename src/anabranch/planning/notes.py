@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS
+from anabranch.errors import flag
 from anabranch.planning.candidates import SGD
 from anabranch.planning.commands import COORDINATOR, DATA, MODEL, Job
 from anabranch.planning.topology import Topology
@@ -116,7 +117,12 @@ def describe_connections(job: Job) -> Iterator[str]:
 
 def describe_placeholders(job: Job) -> Iterator[str]:
     """Yield what the user must fill in before the commands run."""
-    missing = [f"{DATA} (--data)"] * (job.data is None) + [MODEL] * (job.model == MODEL)
-    missing += [f"{COORDINATOR} (--coordinator)"] * (job.coordinator is None and job.has_sites)
+    missing = []
+    if job.data is None:
+        missing.append(f"{DATA} ({flag('data')})")
+    if job.model == MODEL:
+        missing.append(MODEL)
+    if job.coordinator is None and job.has_sites:
+        missing.append(f"{COORDINATOR} ({flag('coordinator')})")
     if missing:
         yield f"The commands have placeholders for you to fill in: {', '.join(missing)}."

@@ -15,13 +15,13 @@ from anabranch.utils.tables import format_table
 
 # Keep these figures equal to those in docs/validation.md.
 EXPECTED_ERROR = (
-    "Expected error: against published runs on GPUs, the median error is about 12% for memory and for a dense model's "
-    "step, and about 25% for the step with experts or a long context. Badly tuned jobs took several times as long. See "
+    "Expected error: against published runs on GPUs, the median error is about 9% for memory, 15% for a dense model's "
+    "step, and 25% for the step with experts or a long context. Badly tuned jobs took several times as long. See "
     "docs/validation.md."
 )
 UNKNOWN_CPU_ERROR = (
-    "Expected error: the speeds of a CPU preset may be far from yours. Time a step and pass --step-seconds, or use "
-    "`anabranch calibrate`. See docs/validation.md."
+    "Expected error: the speeds of a CPU preset may be far from yours. Time a step and pass --step-seconds (in Python, "
+    "step_seconds), or use `anabranch calibrate`. See docs/validation.md."
 )
 _NEAR_TIE = 0.05
 _UNKNOWN = "-"

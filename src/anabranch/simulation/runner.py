@@ -29,6 +29,7 @@ from anabranch.simulation.timing import TimingTrainer, check_timing_only
 from anabranch.simulation.trace import write_trace
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint import load_virtual_times
+from anabranch.training.config.resolution import resolve_strategy
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import to_toml_tables
 from anabranch.training.data import load_data
@@ -159,6 +160,9 @@ class Sweep:
         dataset = load_data(config, next((note for run in started if (note := run.read_data_record())), None))
         if self.target_error is not None and not dataset.classes:
             raise UsageError(f"--target-error needs class labels, but {dataset.name} has none. Remove --target-error.")
+        fewest = min((count for count in counts if count > 1), default=1)  # Their epochs are the longest.
+        strategy = resolve_strategy(config.with_options(workers=fewest), dataset.examples).parallel.strategy
+        config = config.with_options(strategy=strategy)
         runs = self._resolve_runs(config, counts, dataset)
         make_folder(self.folder)
         if started:

@@ -237,13 +237,14 @@ class TimingWorkload:
         with open_allreduce(self.run, self.backend, comm) as summing:
             return run_with_data_servers(summing, self.run, self.make_rows, time_rank)
 
-    def make_rows(self, comm: Communicator) -> Rows:
+    def make_rows(self, comm: Communicator, *, is_pretraining: bool = False) -> Rows:
         run = self.run
         if any(isinstance(load, VariableLoad) for load in self.backend.context.loads.values()):
             # Only reading a batch tells its shape.
             return self.backend.wrap_rows((run.reordered_dataset or run.dataset).train, comm)
+        dataset = run.dataset.for_pretraining if is_pretraining else run.dataset
         example = run.dataset.train.take(torch.arange(1), run.numerics.weight_dtype) if run.data_servers else None
-        return self.backend.wrap_rows(PlaceholderRows(len(run.dataset.train), example), comm)
+        return self.backend.wrap_rows(PlaceholderRows(len(dataset.train), example), comm)
 
 
 class TimingPhases(ResolvedPhases):
@@ -260,7 +261,7 @@ class TimingPhases(ResolvedPhases):
 
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
         run, plan = self._run, phase.plan
-        rows = with_prefetching(self._make_rows(comm), self._prefetcher)
+        rows = with_prefetching(self._make_rows(comm, is_pretraining=isinstance(plan, Pretraining)), self._prefetcher)
         shard = Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
         shard = collate_separately(shard, run, phase)
         task_names = [task for task in self._backend.context.loads if (task == FINE_TUNING) == (name == FINE_TUNING)]

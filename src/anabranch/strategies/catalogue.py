@@ -83,8 +83,9 @@ _NAMED = ImportOption(
     "strategy", "class", "Use a strategy listed in `anabranch train --help`, or a module in the current directory."
 )
 _SHARDED = (
-    f"Training does not shard the parameters between workers. Use allreduce (DDP), and {flag('split')} to divide a "
-    "model among ranks. To predict the time and memory of ZeRO or FSDP, run `anabranch plan --zero 3`."
+    "Sharding happens inside each worker, and works with a strategy such as allreduce. To train, pass "
+    f"{flag('cut', 'fsdp')} and {flag('split', 8)}, or another number of processes. In your own loop, call fully_shard "
+    "before spread. To predict its time and memory, run `anabranch plan --zero 3`."
 )
 _NEAREST = {
     **dict.fromkeys(("fsdp", "fsdp2", "zero", "zero1", "zero2", "zero3", "deepspeed"), _SHARDED),

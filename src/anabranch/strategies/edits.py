@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
-from anabranch.comm.tensors import all_gather_object, broadcast_tensors
+from anabranch.comm.tensors import all_gather_object, broadcast_tensors, hash_tensors
 from anabranch.errors import UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer
@@ -27,7 +27,6 @@ from anabranch.types import Step
 from anabranch.utils.copy_on_write import as_bytes
 from anabranch.utils.notices import notice
 
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _IN_STEP_HOOK = (
     "A callback has changed the weights or the optimizer in on_step, which runs on the first worker only. Make the "
     "change in on_epoch, from where it reaches all workers. To make it after every step, call register_step_post_hook "
@@ -87,10 +86,10 @@ class CallbackEdits:
     @contextmanager
     def forbidding(self, message: str) -> Iterator[None]:
         """Raise a `UsageError` with `message` if the weights or the optimizers' settings change in this context."""
-        before = sum_bits(self._objective.weights), self._list_settings()
+        before = _sum_words(self._objective.weights), self._list_settings()
         yield
         self._has_changed_state |= self._objective.adopt_changes()
-        if (sum_bits(self._objective.weights), self._list_settings()) != before:
+        if (_sum_words(self._objective.weights), self._list_settings()) != before:
             raise UsageError(message)
 
     @contextmanager
@@ -101,11 +100,11 @@ class CallbackEdits:
         """
         comm, self._edit = get_untimed(comm), None
         before = None if comm.rank else self._objective.weights.clone()
-        settings, state, buffers = self._list_settings(), self._sum_state(), self._sum_buffers()
+        settings, state, buffers = self._list_settings(), self._hash_state(), self._hash_buffers()
         comm.barrier()  # In a simulation, a callback can reach the optimizers of all workers.
         yield
         self._has_changed_state |= self._objective.adopt_changes()
-        self._has_changed_state |= buffers != self._sum_buffers()
+        self._has_changed_state |= buffers != self._hash_buffers()
         weights = self._objective.weights
         mask = None if before is None else weights != before
         del before
@@ -114,7 +113,7 @@ class CallbackEdits:
         local = [
             0 if mask is None else int(mask.count_nonzero()),
             changes,
-            state != self._sum_state() if state else None,
+            state != self._hash_state() if state else None,
         ]
         counts, all_changes, state_changes = zip(*all_gather_object(comm, local), strict=True)
         if {True, False} <= set(state_changes):
@@ -171,18 +170,22 @@ class CallbackEdits:
                 "one of them."
             )
 
-    def _sum_buffers(self) -> dict[str, int]:
-        return {name: sum_bits(x) for name, x in self._objective.state().items()}
+    def _hash_buffers(self) -> dict[str, int]:
+        state = self._objective.state()
+        return dict(zip(state, hash_tensors(state.values()), strict=True))
 
-    def _sum_state(self) -> list[int]:
+    def _hash_state(self) -> list[int]:
         states = (state for flat in self._optimizers for each in flat.exposed for state in each.state.values())
         values = [x for state in states if isinstance(state, dict) for x in state.values()]
-        return [sum_bits(x) for x in values if isinstance(x, Tensor) and x.layout is torch.strided]
+        return hash_tensors(x for x in values if isinstance(x, Tensor) and x.layout is torch.strided)
 
 
-def sum_bits(tensor: Tensor) -> int:
-    """Return a checksum of `tensor` that takes one pass over it on its device, and so is cheap enough for each step."""
-    if tensor.is_meta or not tensor.numel():
+def _sum_words(weights: Tensor) -> int:
+    """Return a checksum of the flat `weights` that is cheap enough for each step, unlike `hash_tensors`.
+
+    It misses changes that cancel, such as a reordering.
+    """
+    if weights.is_meta or not weights.numel():
         return 0
-    dtype = _INTEGERS.get(tensor.element_size(), torch.uint8)
-    return int(as_bytes(tensor).view(dtype).sum(dtype=dtype))
+    words = as_bytes(weights).view(torch.int32 if weights.element_size() > 2 else torch.int16)
+    return int(words.sum(dtype=torch.int64))

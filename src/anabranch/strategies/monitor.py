@@ -299,6 +299,10 @@ class NullJournal:
         """
         return 0, False
 
+    def is_out_of_time(self) -> bool:
+        """Return whether the last `poll_requests` found that the time limit has passed. All ranks agree on it."""
+        return False
+
     def failover_state(self) -> dict[str, Any]:
         """Return this observer's state, so that another rank can continue the logging if this rank fails."""
         return {}

@@ -488,6 +488,11 @@ class Task:
                 due = due or self.is_done
             elif stepwise:
                 signal_number, due = self._journal.poll_requests(comm)
+                if self._journal.is_out_of_time():
+                    # The checkpoint precedes the last evaluation, so that a longer limit continues without a trace.
+                    self._log.stop_requested = self._is_final_saved = True
+                    self._save_mid_epoch(comm, done, 0)
+                    return
             if stepwise and (signal_number or due):
                 self._save_mid_epoch(comm, done, signal_number)
             if self._evaluated_at == self.steps and self.is_done:
@@ -543,7 +548,8 @@ class Task:
             raise UsageError(_NOT_BY_STEPS)
         if self._intervals:
             self._intervals.end_epoch(self._tally)
-        if not self.eval_every or (not was_done and (self.steps % self.eval_every == 0 or self._is_exhausted)):
+        is_due = not self.eval_every or (not was_done and (self.steps % self.eval_every == 0 or self._is_exhausted))
+        if is_due or self._journal.is_out_of_time():
             requests, _ = self._evaluate(comm, epoch)
         else:
             requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()

@@ -1,21 +1,29 @@
 """Data setup for a run: loading, the validation split, example weights, and consistency checks between ranks."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.comm.tensors import broadcast_text
-from anabranch.data import DataRecord, Dataset, Examples, Fingerprint, compute_fingerprint, load, with_validation_split
+from anabranch.data import (
+    DataRecord,
+    Dataset,
+    Examples,
+    Fingerprint,
+    compute_fingerprint,
+    sources,
+    with_validation_split,
+)
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.legacy.arrays import apply_legacy_scaling
-from anabranch.data.legacy.rules import CURRENT_RULES, TYPED_RULES, UNTYPED_RULES, Rules
+from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES, Rules
 from anabranch.data.sources import has_column_types
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.objectives.numerics import Numerics
@@ -27,8 +35,11 @@ from anabranch.training.input_types import make_id_finder
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.text_data import load_text_data
+from anabranch.training.token_sources import suggesting_language_model
 from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
 from anabranch.utils.status import logger
+
+load: Callable[..., Dataset] = cast(Any, sources.load).__wrapped__  # The wrapper would spell options as in Python.
 
 
 def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
@@ -40,7 +51,8 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
         log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
     load_with = partial(_load, data_note=data_note)
-    dataset = match_model_width(load_with(config), config, load_with)
+    with suggesting_language_model(config, config.data.data):
+        dataset = match_model_width(load_with(config), config, load_with)
     log_dataset(dataset)
     return with_validation(dataset, config)
 
@@ -86,8 +98,9 @@ def with_validation(dataset: Dataset, config: Config) -> Dataset:
 
 def log_dataset(dataset: Dataset) -> None:
     """Log the description of the loaded dataset and the types of a table's columns, wrapped for a terminal."""
-    if dataset.preparation:
-        for line in (*wrap_lines(dataset.preparation.says, COLUMNS), *dataset.preparation.describe_columns()):
+    if preparation := dataset.preparation:
+        wrapped = [line for text in (preparation.says, *preparation.file_roles) for line in wrap_lines(text, COLUMNS)]
+        for line in (*wrapped, *preparation.describe_columns()):
             logger.info(line)
 
 
@@ -138,7 +151,7 @@ def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirect
     """
     if not folder.config.is_file() or not (config := folder.read_config()).data.data.startswith(PYTHON_OBJECT_PREFIX):
         return None
-    if config.run.rules not in (TYPED_RULES, CURRENT_RULES):
+    if not config.run.behavior.typed_columns:
         return config.run.rules
     # The run does not store the argument `rules` of `anabranch.load`, but its encoding of a table shows it.
     stored = data_note.preparation
@@ -183,7 +196,7 @@ def _get_fingerprint(dataset: Dataset) -> Fingerprint:
     return (
         dataset.partitions.sketch
         if dataset.partitions
-        else compute_fingerprint(dataset.train, dataset.test, dataset.classes)
+        else compute_fingerprint(dataset.train, dataset.test, dataset.classes, dataset.unlabeled)
     )
 
 

@@ -155,12 +155,14 @@ class PrefetchedRows(WrappedRows):
 R = TypeVar("R")
 
 
-def make_training_rows(run: ResolvedRun) -> Rows:
+def make_training_rows(run: ResolvedRun, *, is_pretraining: bool = False) -> Rows:
     """Return the run's training examples, set up to be augmented differently in each epoch.
 
     Sample weights, if any, are packed into the labels.
     """
     dataset = run.reordered_dataset or run.dataset
+    if is_pretraining:
+        dataset = dataset.for_pretraining
     if dataset.train.weights is not None:
         train = pack_sample_weights(dataset.train)
         dataset = replace(dataset, train=train, test=train, classes=0)  # Packed labels are not class indices.

@@ -94,6 +94,7 @@ class RunJournal(NullJournal):
         virtual: Whether to record the communicator's virtual time.
         collect_throughput: Whether all ranks report their working and waiting time after each epoch.
         memory: In-memory store that restores and saves task states instead of the checkpoint files.
+        has_time_limit: Whether the leader's callbacks include a `TimeLimit`.
 
     Attributes:
         finished: Summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
@@ -114,8 +115,11 @@ class RunJournal(NullJournal):
         virtual: bool = False,
         collect_throughput: bool = False,
         memory: MemoryCheckpoints | None = None,
+        has_time_limit: bool = False,
     ) -> None:
         self._memory = memory
+        self._has_time_limit = has_time_limit
+        self._is_out_of_time = False
         self._is_leader, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
         self._shared_callbacks, self._make_leader_callbacks = callbacks, make_leader_callbacks
         self._user_hooks = list_user_hooks(callbacks)
@@ -204,6 +208,7 @@ class RunJournal(NullJournal):
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
         self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position, self._max_steps)
+        self._is_out_of_time = False
         self._polls, self._link_start = PollSchedule(), _read_link_meters(self._comm)
         for callback in self._callbacks:
             callback.on_task_begin(self._task)
@@ -340,14 +345,18 @@ class RunJournal(NullJournal):
         return self._stop.signal_number
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
+        can_stop = self._checkpoints.folder is not None or self._has_time_limit
         # Do not poll in a simulation, where waiting for the other ranks would add to the virtual time.
-        if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
+        if not can_stop or self._clock or not self._polls.is_due():
             return 0, False
         polls = self._polls
         if polls.unread and any(decision := self._read_poll(*polls.unread)):
             return decision
+        seconds = time.monotonic() - self._began
+        is_late = any(seconds > limit.seconds for limit in self._list_time_limits())
+        signal_number = self.stop_signal() if self._checkpoints.folder is not None else 0
         requests = torch.tensor(
-            [self.stop_signal(), self.checkpoint_due(), polls.is_long_epoch, -polls.propose_interval()]
+            [signal_number, self.checkpoint_due(), is_late, polls.is_long_epoch, -polls.propose_interval()]
         )
         polls.unread = requests, post_flags(get_untimed(comm), requests, "max")
         return (0, False) if self._link_start is not None else self._read_poll(*polls.unread)
@@ -355,9 +364,21 @@ class RunJournal(NullJournal):
     def _read_poll(self, requests: Tensor, transfer: Request) -> tuple[int, bool]:
         transfer.wait()
         self._reduce_over_replica(requests, "max")
-        signal_number, due, interruptible, interval = requests.tolist()
+        signal_number, due, is_late, interruptible, interval = requests.tolist()
         self._polls.interval, self._polls.unread = -interval, None
-        return (signal_number, bool(due)) if interruptible else (0, False)
+        if not interruptible:
+            return 0, False
+        if is_late and not signal_number:
+            self._is_out_of_time = self._running[TIME_LIMIT] = True
+            for limit in self._list_time_limits():
+                limit.expire()
+        return signal_number, bool(due) or self._is_out_of_time
+
+    def is_out_of_time(self) -> bool:
+        return self._is_out_of_time
+
+    def _list_time_limits(self) -> list[TimeLimit]:
+        return [callback for callback in self._callbacks if isinstance(callback, TimeLimit)]
 
     def _reduce_over_replica(self, x: Tensor, op: Op) -> None:
         """Reduce `x` over the ranks that share this rank's model. There is only one, unless a subclass says so."""

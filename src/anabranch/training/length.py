@@ -21,6 +21,12 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
         _warn_about_steps(config, strategy, stopping)
     if config.model.description.is_language_model and config.training.max_steps is None:
         _log_length(config, stopping.limit, steps_per_epoch)
+    is_single_epoch = stopping.limit == 1 and not config.training.eval_every
+    if is_single_epoch and config.run.max_seconds is not None and not trains_by_steps(config.capabilities()):
+        notice(
+            f"{flag('max_seconds')} has no effect, because this run has one epoch and its strategy can stop only "
+            "between epochs."
+        )
     rule = rule_of(strategy)
     default = get_model_defaults(config).training.schedule
     if stopping.limit == 1 and rule and not rule.is_per_update and rule.schedule not in ("constant", default):

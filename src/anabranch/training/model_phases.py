@@ -181,6 +181,7 @@ class ModelWorkload:
             partial(self._create_builtin_callbacks, tokens),
             virtual=self.backend.virtual_time,
             collect_throughput=options.verbose or options.tensorboard or bool(callbacks),
+            has_time_limit=options.max_seconds is not None,
         )
 
     def _create_builtin_callbacks(self, tokens: TokenMeter | None) -> list[Callback]:
@@ -198,13 +199,14 @@ class ModelWorkload:
         display.is_site = run.config.parallel.site is not None
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
-    def _make_rows(self, comm: Communicator) -> Rows:
-        return self.backend.wrap_rows(make_training_rows(self.run), comm)
+    def _make_rows(self, comm: Communicator, *, is_pretraining: bool = False) -> Rows:
+        return self.backend.wrap_rows(make_training_rows(self.run, is_pretraining=is_pretraining), comm)
 
     def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
         """Return this rank's shard of the training data for the training or fine-tuning `phase`."""
         run = self.run
-        rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
+        rows = self._make_rows(comm, is_pretraining=not isinstance(phase.plan, Supervision))
+        rows = place_on_device(with_prefetching(rows, prefetcher), run.numerics.device)
         if name := run.config.parallel.site:
             shard = make_site_shard(
                 rows, name, phase.batch, run.seed, run.numerics.weight_dtype, is_first=self.backend.is_leader

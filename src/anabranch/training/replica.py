@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature, Op, get_untimed, kill_this_rank
+from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import DBN, RBM
 from anabranch.models.flat import allocate_flat_parameters, flat_parameters
@@ -30,7 +31,6 @@ from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.parallel.team_sync import LockstepCommunicator
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.strategies import EpochReport, TaskState
-from anabranch.strategies.edits import sum_bits
 from anabranch.training.build import build_for_shapes, iter_classifier_layers, iter_model_layers
 from anabranch.training.checkpoint_shards import Sharding
 from anabranch.training.journal import RunJournal
@@ -78,9 +78,9 @@ class LockstepJournal(RunJournal):
     def _forbidding_edits(self, hook: str) -> Iterator[None]:
         model = self._get_visible_model() if self._is_leader and hook in self._user_hooks else None
         parameters = [] if model is None else list(model.parameters())
-        before = [(p.requires_grad, sum_bits(p)) for p in parameters]
+        before = [p.requires_grad for p in parameters], hash_tensors(parameters)
         yield
-        if before != [(p.requires_grad, sum_bits(p)) for p in parameters]:
+        if before != ([p.requires_grad for p in parameters], hash_tensors(parameters)):
             raise UsageError(
                 "A callback froze or unfroze parameters or changed the weights, which is not supported with model "
                 "parallelism. Train in stages instead, with one call for each stage."

@@ -48,7 +48,7 @@ from anabranch.training.callbacks.trackers import check_tensorboard, check_track
 from anabranch.training.config.checks import check_minimums, check_resolved_config
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.resolution import describe_hyperparameters, resolve_defaults
+from anabranch.training.config.resolution import describe_hyperparameters, resolve_defaults, resolve_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.data import apply_class_weights
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
@@ -63,6 +63,7 @@ from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_
 from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.formatting import COLUMNS, wrap_lines
 from anabranch.utils.launch_info import count_local_ranks
+from anabranch.utils.notices import notice
 from anabranch.utils.status import logger, logging_after
 
 SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
@@ -99,6 +100,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         user_objects = replace(user_objects, loss=ModelLoss(), classifies=False)
     config, dataset, meta_model = _fit_model_to_data(config, dataset, user_objects)
     dataset = _apply_weights(config, dataset, meta_model, user_objects)
+    config = resolve_strategy(config, dataset.examples)
     config = prepare_user_optimizer(config, meta_model, user_objects)
     no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
     config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
@@ -115,7 +117,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(meta_model, DBN) and (config.model.units == "potts" or config.model.groups):
-        _check_one_hot(meta_model.layers[0].groups, run.dataset)
+        _check_one_hot(meta_model.layers[0].groups, run.dataset.for_pretraining)
     _warn_about_data(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
@@ -138,7 +140,7 @@ def _fit_model_to_data(
     The returned module has the model's structure and shapes, and need not have weights.
     """
     description = config.model.description
-    dataset = dataset.align_labels(description.outputs)
+    dataset = _drop_unusable_unlabeled(config, dataset).align_labels(description.outputs)
     config = resolve_units(_choose_outputs(config, dataset), dataset)
     config = config.with_options(model=str(resolve_model(description, dataset, config.run.behavior)))
     if not description.is_built_in:
@@ -149,6 +151,15 @@ def _fit_model_to_data(
     return config, dataset, meta_model
 
 
+def _drop_unusable_unlabeled(config: Config, dataset: Dataset) -> Dataset:
+    conflicts = {"deal": config.data.deal != SHUFFLED, "data_servers": config.parallel.data_servers}
+    option = next((name for name, applies in conflicts.items() if applies), None)
+    if dataset.unlabeled is None or option is None:
+        return dataset
+    notice(f"With {flag(option)}, pretraining cannot use the {len(dataset.unlabeled):,} rows without a target.")
+    return replace(dataset, unlabeled=None)
+
+
 def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user_objects: UserObjects) -> Dataset:
     supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(meta_model, DBN)))
     class_weight = config.data.class_weight if user_objects.class_weight is None else user_objects.class_weight
@@ -157,6 +168,9 @@ def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user
 
 def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
     """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
+    unlabeled = len(dataset.unlabeled or ())
+    if isinstance(meta_model, DBN):
+        dataset = dataset.for_pretraining
     partitions, variance = dataset.partitions, None
     if isinstance(meta_model, DBN) and ((rbm := meta_model.layers[0]).gaussian or GAUSSIAN in rbm.groups):
         variance = partitions.variance if partitions else mean_feature_variance(dataset.train)
@@ -166,6 +180,7 @@ def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Mod
         config,
         dataset.examples,
         layerwise=isinstance(meta_model, DBN),
+        unlabeled=unlabeled if isinstance(meta_model, DBN) else 0,
         variance=variance,
         parameters=_count_parameters(meta_model),
         offset=0.0 if dataset.train.shape else partitions.offset if partitions else squared_mean_norm(dataset.train),
@@ -281,7 +296,9 @@ def _plan_run(
 
     All defaults in `config` must have been filled in.
     """
-    options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
+    options, kind = PhaseOptions.of(config.training), config.model.description.kind
+    first_dataset = dataset.for_pretraining if layerwise else dataset
+    examples = first_dataset.examples
     if config.run.tensorboard:
         check_tensorboard()
     if config.run.track:
@@ -297,9 +314,9 @@ def _plan_run(
     _check_schedule_in_steps(training)
     augment_training_set(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
-        check_unit_interval(dataset.train, dataset.name)
+        check_unit_interval(first_dataset.train, dataset.name)
     wants_finetuning = config.finetuning.finetune_epochs and dataset.outputs
-    finetuning = _plan_finetuning(config, examples, user_objects) if layerwise and wants_finetuning else None
+    finetuning = _plan_finetuning(config, dataset.examples, user_objects) if layerwise and wants_finetuning else None
     if finetuning is None and (strategy_name := config.finetuning.finetune_strategy):
         raise UsageError(
             f"{flag('finetune_strategy')} {strategy_name} has no effect, because fine-tuning requires a dbn model, "

@@ -149,7 +149,7 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
         "model": _is_same_model,
         "optimizer": lambda old, new: old == new or all(isinstance(each, ReplacedOptimizer) for each in (old, new)),
         # The run was started with the default of its release, which called it 2.
-        "rules": lambda old, new: old == new or (old in (3, 4, 5) and new == CURRENT_RULES) or (old, new) == (3, 4),
+        "rules": lambda old, new: old == new or (old in (3, 4, 5, 6) and new == CURRENT_RULES) or (old, new) == (3, 4),
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (

@@ -338,7 +338,8 @@ def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervis
 
     It uses the actual batch size, which can be below the requested one.
     """
-    examples, workers = len(run.dataset.train), phase.workers
+    dataset = run.dataset.for_pretraining if isinstance(phase.plan, Pretraining) else run.dataset
+    examples, workers = len(dataset.train), phase.workers
     steps = steps_per_epoch(examples, workers, phase.batch)
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel

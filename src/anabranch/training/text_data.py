@@ -1,7 +1,7 @@
 """The data of a run that trains a named language model: windows of tokens from a text or from token ids."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -10,26 +10,27 @@ import torch
 
 from anabranch.data import DataRecord, Dataset, Examples, Preparation
 from anabranch.data.formats.catalogue import format_suffix
-from anabranch.data.formats.plain_text import Tokenizer, find_text_file, make_windows, read_text
-from anabranch.data.formats.token_files import (
-    TOKEN_SUFFIXES,
-    TokenFile,
-    check_token_array,
-    holds_text,
-    inspect_token_files,
-    list_names,
-    list_token_files,
+from anabranch.data.formats.plain_text import (
+    Policy,
+    Tokenizer,
+    make_windows,
+    read_text,
 )
-from anabranch.data.lazy.samples import array_of
+from anabranch.data.formats.token_files import (
+    RAW_SUFFIXES,
+    TokenFile,
+    check_is_written,
+)
 from anabranch.data.preparation import TextReading
 from anabranch.data.scaling import affine
 from anabranch.data.sources import report_out_of_memory
-from anabranch.data.tensors import Array
 from anabranch.data.tokens import Corpus, TokenWindows
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.models.transformer import BYTES
 from anabranch.training.config.schema import DEFAULT_VALIDATION_FRACTION, Config
 from anabranch.training.language import get_context, get_vocabulary, load_tokenizer
-from anabranch.utils.formatting import format_count
+from anabranch.training.token_sources import as_folder, describe_roles, find_token_ids, sort_training_folder
+from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
 
 _TABLE_OPTIONS = (
@@ -61,20 +62,22 @@ def get_text_reading(record: DataRecord | None, tokenizer: Tokenizer) -> TextRea
 def load_text_data(config: Config, data: object, test: object = None, record: DataRecord | None = None) -> Dataset:
     """Read `data` for the language model of `config`, and split it. It is a path, or an array of token ids.
 
-    The tokens are cut into windows that share none. The last ones are the test set, unless there is a `test` or a
-    folder has files for testing, and those before them are the validation set. A stored run passes the `record` of its
-    data.
+    The tokens are cut into windows that share none. The last ones of each file are the test set, unless there is a
+    `test` or a folder has files for testing. Those before them are the validation set. A stored run passes the `record`
+    of its data.
     """
     _check_options(config)
     test = config.data.test_data if test is None else test
     model, options, name = config.model.description, config.data, _get_name(data)
     tokenizer, context = load_tokenizer(model), get_context(model)
     reading = get_text_reading(record, tokenizer)
-    if folder := _as_folder(data):
-        data, test_files = list_token_files(folder)
-        if test_files and test is not None:
-            notice(f"Ignoring {list_names(test_files)} in {folder}, because there are other test data.")
-        test = (test_files or None) if test is None else test
+    test_name, roles = "" if test is None else _get_name(test), []
+    if path := as_folder(data):
+        folder = sort_training_folder(path, test, config)
+        data = folder.training
+        if folder.held_out:
+            test, test_name = folder.held_out, folder.list_names(folder.held_out)
+        roles = describe_roles(folder, test_name, config)
     validation_fraction = config.monitored_fraction or options.validation_fraction
     parts = 1 + (test is None) + bool(validation_fraction)
     files = [_read(data, name, config, tokenizer, reading, parts)]
@@ -83,16 +86,16 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
         content = "holds token ids" if files[0].has_ids else "is plain text"
         raise UsageError(f"{flag('target')} names the text field of a JSON file, but {name} {content}. Remove it.")
     if test is None:
-        train, held_out = _split_off_end(train, options.test_fraction, "test_fraction", parts - 1)
+        train, held_out = _hold_out(train, config, options.test_fraction, "test_fraction", parts - 1)
     else:
-        files.append(_read(test, _get_name(test), config, tokenizer, reading))
+        files.append(_read(test, test_name, config, tokenizer, reading))
         held_out = files[1].examples
     has_ids = any(file.has_ids for file in files)
     if options.token_dtype and not has_ids:
         raise UsageError(f"{flag('token_dtype')} is for .bin files of token ids, but {name} is text. Remove it.")
     validation = None
     if validation_fraction:
-        train, validation = _split_off_end(train, validation_fraction, "validation_fraction", 1)
+        train, validation = _hold_out(train, config, validation_fraction, "validation_fraction", 1)
     if options.subsample is not None:
         train = _subsample(train, max(1, round(options.subsample * len(train))))
     if validation is not None and not config.monitored_fraction:  # The run is tuned, and must not see the test set.
@@ -112,7 +115,8 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
             says += f"; evaluation uses a sample of {len(windows):,} {split} windows"
     scaling = replace(affine(1.0), says=f"{unit}s, not scaled", ids="int64")
     text = replace(reading, token_files=has_ids) if reading.start_tokens or any(x.source for x in files) else None
-    return Dataset(name, train, held_out, preparation=Preparation(scaling, says=says, text=text), validation=validation)
+    preparation = Preparation(scaling, says=says, text=text, file_roles=tuple(roles))
+    return Dataset(name, train, held_out, preparation=preparation, validation=validation)
 
 
 @dataclass(frozen=True)
@@ -147,22 +151,14 @@ class Windows:
 def read_windows(name: str, config: Config, tokenizer: Tokenizer, reading: TextReading) -> Windows:
     """Read the file or folder `name` as windows on which to evaluate the finished run of `config`."""
     if not reading.token_files:  # Only a run that read a .bin file as text continues to do so.
-        reading = replace(reading, token_files=format_suffix(Path(config.data.data)) != ".bin")
+        reading = replace(reading, token_files=format_suffix(Path(config.data.data)) not in RAW_SUFFIXES)
     return _read(name, name, config, tokenizer, reading)
 
 
 def _get_name(source: object) -> str:
-    if isinstance(source, list):
-        return list_names(source)
-    return (
-        str(source) if isinstance(source, str | os.PathLike) else str(getattr(source, "filename", None) or "the data")
-    )
-
-
-def _as_folder(source: object) -> Path | None:
-    if isinstance(source, str | os.PathLike) and os.path.isdir(path := os.path.expanduser(source)):  # noqa: PTH111, PTH112 - these never raise
-        return Path(path)
-    return None
+    if isinstance(source, str | os.PathLike):
+        return str(source)
+    return str(getattr(source, "filename", None) or "the data")
 
 
 def _read(
@@ -173,13 +169,18 @@ def _read(
     context = get_context(model)
     if (length := context - len(start)) < 1:
         raise UsageError(f"The tokenizer's {len(start)} start tokens fill the context of {context}. Use a longer one.")
-    if parts := _find_token_ids(source, name, config, tokenizer, reading):
+    if parts := find_token_ids(source, name, config, tokenizer, reading):
         corpus = Corpus(name, parts, context, start, get_vocabulary(model))
         windows = Windows(TokenWindows.from_corpus(corpus), corpus.left_out, name, corpus.describe())
         count = len(corpus) * corpus.length + corpus.left_out
+        check_is_written(name, parts)
+        if len(corpus) >= least:
+            _report_short_files(corpus)
     else:
         with report_out_of_memory(name):
-            text = read_text(name, tokenizer, config.data.target, raw=not reading.converted)
+            text = read_text(
+                name, tokenizer, config.data.target, raw=not reading.converted, policy=_choose_policy(config)
+            )
         count = len(text.tokens)
         windows = Windows(make_windows(text.tokens, context, start), count % length, name, text.source, tokenizer.unit)
     if len(windows.examples) < least:
@@ -193,48 +194,38 @@ def _read(
     return windows
 
 
-def _find_token_ids(
-    source: object, name: str, config: Config, tokenizer: Tokenizer, reading: TextReading
-) -> Sequence[TokenFile | Array]:
-    """Return the files or the array of token ids in `source`, or nothing if it is to be read as text."""
-    if isinstance(source, np.ndarray | torch.Tensor):
-        array = array_of(source)
-        check_token_array(name, array.dtype, array.shape)
-        return [array.reshape(-1) if 1 in array.shape else array]
-    dtype = config.data.token_dtype
-    if isinstance(source, list):
-        paths = source
-    elif folder := _as_folder(source):
-        training, held_out = list_token_files(folder)
-        if held_out:
-            notice(f"Reading only {list_names(held_out)} in {folder}, since the other files are for training.")
-        paths = held_out or training
-    else:
-        path = find_text_file(name)
-        suffix = format_suffix(path)
-        if suffix not in TOKEN_SUFFIXES or (suffix == ".bin" and not reading.token_files):
-            return []
-        if path.suffix.lower() != suffix:
-            raise UsageError(f"{name} is compressed, but token ids are memory-mapped. Decompress it first.")
-        if suffix == ".bin" and not dtype and tokenizer.unit != "byte" and holds_text(path):
-            notice(f"{name} is read as text, which a sample of it is. If it holds ids, set {flag('token_dtype')}.")
-            return []
-        paths = [path]
-    return inspect_token_files(paths, dtype, get_vocabulary(config.model.description))
+def _choose_policy(config: Config) -> Policy:
+    model = config.model.description
+    if model.kind == "gpt":
+        return "anything"
+    return "text" if config.run.behavior.checked_token_files and get_vocabulary(model) > BYTES else "bytes"
 
 
-def _split_off_end(windows: Examples, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:
-    """Split off the last `fraction` of `windows`. The first part gets at least `keep` windows, and the second one."""
+def _report_short_files(corpus: Corpus) -> None:
+    spans = zip(corpus.parts, corpus.list_spans().ranges, strict=True)
+    if names := [str(part.path) for part, span in spans if not span and isinstance(part, TokenFile)]:
+        notice(f"Ignoring {format_name_list(names)}: too few tokens for a window of {corpus.context:,}.")
+
+
+def _hold_out(windows: Examples, config: Config, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:
+    """Split the last `fraction` off each file of `windows`. The first part gets at least `keep` windows."""
     if not 0 < fraction < 1:
         raise UsageError(f"{flag(option)} must be above 0 and below 1, got {fraction}.")
-    held_out = round(fraction * len(windows))
+    count = round(fraction * len(windows))
     if isinstance(windows, TokenWindows) and fraction == (Config()[option] or DEFAULT_VALIDATION_FRACTION):
-        held_out = min(held_out, _HELD_OUT_TOKENS // windows.width)
-    count = max(keep, len(windows) - max(1, held_out))
-    if isinstance(windows, TokenWindows):
-        return windows.select(windows.span[:count]), windows.select(windows.span[count:])
-    first, second = windows.features[:count], windows.features[count:]
-    return replace(windows, features=first, labels=first), replace(windows, features=second, labels=second)
+        count = min(count, _HELD_OUT_TOKENS // windows.width)
+    count = min(len(windows) - keep, max(1, count))
+    if not isinstance(windows, TokenWindows):
+        first, second = windows.features[:-count], windows.features[-count:]
+        return replace(windows, features=first, labels=first), replace(windows, features=second, labels=second)
+    if not config.run.behavior.checked_token_files:
+        rest, held_out = windows.span.split_off_end(count)
+    elif any(len(span) > 1 for span in windows.span.ranges):
+        rest, held_out = windows.span.split_off_each_end(count)
+    else:
+        notice(f"No file of {windows.corpus.name} has two windows, so the last {count:,} are held out whole.")
+        rest, held_out = windows.span.split_off_end(count)
+    return windows.select(rest), windows.select(held_out)
 
 
 def _subsample(windows: Examples, count: int) -> Examples:

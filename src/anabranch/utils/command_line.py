@@ -18,6 +18,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 import tyro
 
 from anabranch.errors import UsageError, find_closest_name
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.option_names import to_standard_value
 from anabranch.utils.type_hints import split_type
@@ -26,6 +27,11 @@ T = TypeVar("T")
 
 _SWITCH_VALUES = ("True", "False", "None")
 _NO_SETTINGS: Any = tyro.conf.arg()
+_SYNONYMS = {
+    **dict.fromkeys(("--nproc", "--nprocs", "--nproc-per-node", "--np", "-np", "-n", "--world-size"), "--workers"),
+    **dict.fromkeys(("--port", "--host", "--bind", "--address"), "--listen"),
+}
+"""Our flags for those of other tools that are spelled too differently to be found as typos."""
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (
     ("world", "nccl", " For NCCL, use --device cuda with mpi or torch."),
@@ -117,9 +123,17 @@ class Word:
 
 
 def parse_options(
-    kind: type[T], arguments: Sequence[str], command: str, description: str, defaults: T | None = None
+    kind: type[T],
+    arguments: Sequence[str],
+    command: str,
+    description: str,
+    defaults: T | None = None,
+    *,
+    main_flag: str = "",
 ) -> T:
     """Parse the `arguments` of `command`, such as "anabranch plan", into the dataclass `kind`.
+
+    `main_flag` is the option whose value users tend to pass without it.
 
     Raises:
         HelpRequest: The arguments contain --help.
@@ -133,7 +147,10 @@ def parse_options(
     positionals = [option for option in options if option.is_positional]
     if not any(get_origin(option.members[0]) is tuple for option in positionals):  # a tuple takes any number of words
         if len(words) > len(positionals):
-            raise words[len(positionals)].make_error(command)
+            word = words[len(positionals)]
+            if main_flag and main_flag not in _list_flags(arguments) and not word.flag:
+                raise ArgumentError(f"Unexpected argument '{word.text}'. Write {main_flag} {shell_quote(word.text)}.")
+            raise word.make_error(command)
         if missing := [x.settings.metavar for x in positionals[len(words) :] if x.default is dataclasses.MISSING]:
             raise ArgumentError(f"`{command}` needs {' and '.join(missing)}. Run `{command} -h` for examples.")
     passed = _list_flags(arguments)
@@ -209,7 +226,7 @@ def check_arguments(
             continue
         typed, equals, value = text.partition("=")
         if (flag := typed.replace("_", "-")) not in known:
-            closest = find_closest_name(flag, known, cutoff=0.7)
+            closest = _SYNONYMS[flag] if _SYNONYMS.get(flag) in known else find_closest_name(flag, known, cutoff=0.7)
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
             raise ArgumentError(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
         has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in _SWITCH_VALUES)

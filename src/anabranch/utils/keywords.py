@@ -1,8 +1,8 @@
-"""Advice for keyword arguments that a public function does not have."""
+"""Advice for arguments that a public function does not have, and keyword arguments that a caller may repeat."""
 
 import difflib
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, KeysView, Mapping
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -18,8 +18,62 @@ _SYNONYMS = {
     "criterion": "loss",
     "output_dir": "out",
     "random_state": "seed",
+    "test_data": "test",
+    "store": "join",
 }
 """Our names for the arguments of other libraries that are spelled too differently to be found as typos."""
+
+
+class _WeakKeyword(str):
+    """The name of a keyword argument that yields to one of the same name.
+
+    Python rejects `f(x=1, **{"x": 2})` before it calls `f`. It finds the repetition by its hash, so this has another.
+    """
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        return ~super().__hash__()
+
+
+class RepeatableKeywords(dict[str, Any]):
+    """Keyword arguments, of which the caller may also pass those named in `repeatable`. The caller's value then wins.
+
+    That holds for the functions that have `suggesting_keywords`.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], repeatable: Collection[str]) -> None:
+        super().__init__(arguments.items())
+        self._repeatable = repeatable
+
+    def keys(self) -> Any:
+        """Return the names as `**` reads them."""
+        return _WeakKeys(self)
+
+    def __iter__(self) -> Iterator[str]:  # Unless this is overridden, `**` does not call `keys`.
+        return super().__iter__()
+
+    def __getitem__(self, name: str) -> Any:
+        return super().__getitem__(str(name))
+
+    def copy(self) -> "RepeatableKeywords":
+        """Return a shallow copy."""
+        return RepeatableKeywords(self, self._repeatable)
+
+    def __or__(self, other: Any) -> Any:
+        return RepeatableKeywords(dict(self.items()) | other, self._repeatable)
+
+
+class _WeakKeys(KeysView[str]):
+    _mapping: RepeatableKeywords
+
+    def __iter__(self) -> Iterator[str]:
+        return (_WeakKeyword(name) if name in self._mapping._repeatable else name for name in self._mapping)
+
+
+def _merge_keywords(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    weak = {str(name): value for name, value in arguments.items() if isinstance(name, _WeakKeyword)}
+    return weak | {name: value for name, value in arguments.items() if not isinstance(name, _WeakKeyword)}
 
 
 def suggesting_keywords(advise: Callable[[str, Mapping[str, Any]], str | None] | None = None) -> Callable[[F], F]:
@@ -30,9 +84,16 @@ def suggesting_keywords(advise: Callable[[str, Mapping[str, Any]], str | None] |
 
     def decorate(function: Any) -> Any:
         parameters = inspect.signature(function).parameters
+        positional = [name for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD]
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
+            kwargs = _merge_keywords(kwargs)
+            if len(args) > len(positional) and positional[-1] == "data":
+                raise TypeError(
+                    f"{function.__name__}() takes {len(positional)} positional arguments, but got {len(args)}. Pass "
+                    f"features and targets as one pair, as in {function.__name__}(model, (x, y)), and options by name."
+                )
             for name in (name for name in kwargs if name not in parameters):
                 close = difflib.get_close_matches(_SYNONYMS.get(name, name), parameters, n=1, cutoff=0.7)
                 spelling = f"Did you mean '{close[0]}'?" if close else f"See help(anabranch.{function.__name__})."

@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.cli.main import main
 from anabranch.data.formats.catalogue import read_content
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, spell_options
 
 ROWS = "".join(f"{i % 7},{i % 5},{i % 3},{'ab'[i % 2]}\n" for i in range(40))
 COUNTS = "".join(f"{1000 + i % 7 * 300},{1000 + i % 5 * 400},{1000 + i % 3 * 900},{'ab'[i % 2]}\n" for i in range(40))
@@ -49,7 +49,7 @@ def test_first_row_with_years_as_column_names_is_read_as_header(read):
 def test_ambiguous_numeric_header_is_reported_and_can_be_overridden(read, rows, examples, other):
     text = f"1990,1995,2003,kind\n{rows}"
     table, explicit = read(text), read(text, other)
-    assert table.notes[0].endswith(f"use --header {other}.")
+    assert spell_options(table.notes[0]).endswith(f"use --header {other}.")
     assert (len(table.x), len(explicit.x), explicit.notes) == (examples, 81 - examples, ())
 
 

@@ -132,7 +132,7 @@ def test_load_keeps_the_inputs_of_release_0_2_and_a_model_of_that_width_trains(t
     assert default.train.width != new.train.width
     with pytest.warns(Notice) as caught:
         anabranch.fit(torch.nn.Linear(old.train.width, 1), path, target="y", epochs=1, progress=False)
-    assert any("rules=5" in str(each.message) for each in caught)
+    assert any("--rules 5" in str(each.message) for each in caught)
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")

@@ -15,7 +15,7 @@ from anabranch.data.formats.content import Content
 from anabranch.data.legacy.rules import UNTYPED_RULES, translate_rules
 from anabranch.data.tables import delimited
 from anabranch.data.tables.delimited import read_table
-from anabranch.errors import DataError, UsageError, flag
+from anabranch.errors import DataError, UsageError, flag, spell_options
 
 X = [[1.5, 2.0], [0.25, 1000.0], [-3.0, 4.5]]
 Y = ["a", "b", "a"]
@@ -429,7 +429,7 @@ def test_default_pandas_column_numbers_are_read_as_a_header(tmp_path: Path) -> N
         pd.DataFrame(values).to_csv(tmp_path / "table.csv", index=index)
         content = read_table(tmp_path / "table.csv", "none")
         assert np.array_equal(content.x, values)
-        assert content.notes[0] == (
+        assert spell_options(content.notes[0]) == (
             f"{tmp_path / 'table.csv'}: the first row ({', ' * index}0, 1, 2) is treated as the header. "
             "If it is data, use --header no."
         )

@@ -36,6 +36,7 @@ class Content:
             in `x` as seconds since 1970.
         rows: Index in the source table of each row of `x`, or None if no row was dropped.
         raw_cells: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
+        unlabeled: Number of rows at the end of `x` that have no label. `y` repeats its first label for them.
     """
 
     x: Array
@@ -54,6 +55,7 @@ class Content:
     table: TableSchema | None = None
     rows: Array | None = None
     raw_cells: Mapping[str, Array] = field(default_factory=dict)
+    unlabeled: int = 0
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,8 @@ class Schema:
         spreadsheet_notation: The flag of that name in `Behavior`.
         checked: `Behavior.checked_tables`.
         problem: The user's choice between classes and regression, if there is one.
+        keep_unlabeled: Whether a training table keeps its rows without a label; see `Content.unlabeled`.
+        adopted_day_order: The flag of that name in `Behavior`.
     """
 
     columns: tuple[str, ...] = ()
@@ -93,6 +97,8 @@ class Schema:
     spreadsheet_notation: bool = False
     checked: bool = False
     problem: str | None = None
+    keep_unlabeled: bool = False
+    adopted_day_order: bool = True
 
     def is_typed(self, *, typed_columns: bool) -> bool:
         """Return whether the table's columns have types: stored ones, or new ones if `typed_columns` is set."""

@@ -31,6 +31,13 @@ def detect_wide_encoding(content: bytes) -> str | None:
     return max(scores, key=scores.__getitem__, default=None)
 
 
+def is_binary(content: bytes) -> bool:
+    """Return whether the start of `content` has more control characters than a text has."""
+    sample = content[:_SAMPLE_BYTES]
+    allowed = 0.1 if _decode_start(sample, "utf-8") else 0.02  # Zeros may separate the documents of a text.
+    return len(_CONTROL.findall(sample.decode("latin-1"))) > max(4, allowed * len(sample))
+
+
 def _decode_start(sample: bytes, codec: str) -> str:
     """Decode `sample`, which may end within a character. Return "" if it is invalid."""
     try:

@@ -3,15 +3,15 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Literal, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.formats.catalogue import FORMATS, TEXT_SUFFIXES, format_suffix
-from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding
+from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, FORMATS, TEXT_SUFFIXES, format_suffix
+from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding, is_binary
 from anabranch.data.formats.json_text import JSON_SUFFIXES, extract_documents, starts_like_json
 from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError, flag
@@ -19,8 +19,12 @@ from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 DOCUMENT_SEPARATOR = "\n\n"  # For a tokenizer that has no token to end a text.
-_ARCHIVE_SUFFIXES = (".zst", ".zstd", ".lz4", ".7z", ".tar", ".tgz")
+_COMPRESSED_SUFFIXES = (".zst", ".zstd", ".lz4", ".7z", ".tgz")  # These are not decompressed.
+_ARCHIVE_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".tar")
 _CHUNK_CHARACTERS = 1 << 20  # Tokenizers need about a hundred times the memory of their input.
+
+Policy = Literal["text", "bytes", "anything"]
+"""What a model reads: only text, also binary files as bytes, or also any file whose text cannot be extracted."""
 
 
 class Tokenizer(Protocol):
@@ -102,7 +106,9 @@ class Text:
     source: str = ""
 
 
-def read_text(name: str, tokenizer: Tokenizer, field: str | None = None, *, raw: bool = False) -> Text:
+def read_text(
+    name: str, tokenizer: Tokenizer, field: str | None = None, *, raw: bool = False, policy: Policy = "bytes"
+) -> Text:
     """Read the file at the path `name`, which holds plain text or JSON records, and may be compressed.
 
     Args:
@@ -110,7 +116,22 @@ def read_text(name: str, tokenizer: Tokenizer, field: str | None = None, *, raw:
         tokenizer: The model's tokenizer.
         field: Field of the JSON records that holds the text. Default: detected.
         raw: Whether to take JSON and UTF-16 as they are, as release 0.2 did.
+        policy: What else the file may hold.
     """
+    path = find_text_file(name)
+    try:
+        return _read_text(name, tokenizer, field, raw=raw, policy=policy)
+    except (DataError, UsageError) as error:
+        # A file that is named as compressed, or as a table or an array, is surely not meant as bytes.
+        is_known = path.suffix.lower() in {*COMPRESSION_SUFFIXES, *_COMPRESSED_SUFFIXES, *FORMATS} - {*TEXT_SUFFIXES}
+        if policy != "anything" or field is not None or is_known or not path.stat().st_size:
+            raise
+        notice(f"{name} is read as bytes, as it is. {error.marked}")
+        with translate_read_errors(path):
+            return Text(tokenizer.encode(path.read_bytes(), name))
+
+
+def _read_text(name: str, tokenizer: Tokenizer, field: str | None, *, raw: bool, policy: Policy) -> Text:
     content, suffix = _read_file(name)
     if raw:
         return Text(tokenizer.encode(content, name))
@@ -129,11 +150,25 @@ def read_text(name: str, tokenizer: Tokenizer, field: str | None = None, *, raw:
         except DataError as error:
             if suffix in JSON_SUFFIXES or field is not None:
                 raise
-            notice(f"{name} looks like JSON, but is read as plain text, with its braces and keys. {error}")
+            notice(f"{name} looks like JSON, but is read as plain text, with its braces and keys. {error.marked}")
         else:
             sources.append(format_count(len(documents), "JSON record") + (f", field '{field}'" if field else ""))
             return Text(tokenizer.encode_documents(documents, name), ", ".join(sources))
+    if is_binary(content):
+        remedy = f"If it holds token ids, rename it to end in .bin, or set their type with {flag('token_dtype')}."
+        if policy == "text":
+            raise DataError(f"{name} is a binary file, but the model needs text or token ids. {remedy}")
+        if suffix != ".bin":
+            notice(f"{name} is a binary file, and is read as bytes. {remedy}")
     return Text(tokenizer.encode(content, name), ", ".join(sources))
+
+
+def looks_like_prose(sample: bytes) -> bool:
+    """Return whether `sample` consists mostly of words, unlike a table of numbers or a binary file."""
+    text = sample.decode(detect_wide_encoding(sample) or "utf-8", errors="replace")
+    visible = "".join(text.split())
+    has_columns = text.count("\t") >= text.count("\n") > 0
+    return len(visible) >= 200 and not has_columns and sum(map(str.isalpha, visible)) > 0.6 * len(visible)
 
 
 def find_text_file(name: str) -> Path:

@@ -1,9 +1,10 @@
-"""Discovery of files of token ids, and of their integer type. Only headers and a small sample are read."""
+"""The layout and the integer type of files of token ids. Only headers and a small sample are read."""
 
 import io
 import math
 import re
 import struct
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,16 +12,33 @@ from typing import Any, Literal
 
 import numpy as np
 
+from anabranch.data.formats.token_samples import (
+    FULL_SAMPLE,
+    QUICK_SAMPLE,
+    guess_dtype,
+    is_index,
+    is_mask,
+    measure_zero_runs,
+    pick_evenly,
+    sample_array,
+    sample_bytes,
+)
+from anabranch.data.formats.token_tables import IDS, PADDING, TABLE_SUFFIXES, cache_ids, list_token_columns
 from anabranch.data.tables.text import translate_read_errors
 from anabranch.data.tensors import Array
-from anabranch.errors import DataError, UsageError, flag
-from anabranch.utils.formatting import format_count
+from anabranch.errors import DataError, UsageError, flag, spell_options
+from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
+from anabranch.utils.status import with_progress
 
 TokenDtype = Literal["uint8", "uint16", "uint32", "int32", "int64"]
 """The integer type of a file of token ids that does not state it."""
 
-TOKEN_SUFFIXES = (".npy", ".bin")
+Guesses = dict[Path, tuple[str, str]]
+"""The type of each file whose sample shows one, and the evidence for it."""
+
+RAW_SUFFIXES = (".bin", ".ds")
+TOKEN_SUFFIXES = (".npy", *RAW_SUFFIXES, *TABLE_SUFFIXES)
 _LLMC_HEADER_BYTES = 1024
 _LLMC_DTYPES = {20240520: "uint16", 20240801: "uint32"}  # by magic number
 _MEGATRON_HEADER = struct.Struct("<9sQBQQ")  # magic, version, type, sequences, documents
@@ -33,8 +51,9 @@ _OTHER_CONTENT = {
     b"\x1f\x8b\x08": "compressed with gzip",
     b"\x28\xb5\x2f\xfd": "compressed with zstd",
 }
-_SAMPLED_FILES, _BLOCKS, _BLOCK_BYTES = 8, 16, 4096
-_MAX_LISTED = 3
+_DATATROVE_DTYPES = {2: "uint16", 4: "uint32"}  # by size
+_FULLY_SAMPLED_FILES = 8
+_MAX_LISTED = 6
 _SAVE_IDS = "Save the ids as integers with numpy.save."
 
 
@@ -49,6 +68,7 @@ class TokenFile:
         reason: How the type is known, for messages. Empty for a `.npy` file.
         offset: Size of the header in bytes.
         order: "F" if a matrix is stored column by column.
+        copy: The file that is read instead, if the ids in `path` cannot be memory-mapped.
     """
 
     path: Path
@@ -57,83 +77,162 @@ class TokenFile:
     reason: str = ""
     offset: int = 0
     order: Literal["C", "F"] = "C"
+    copy: Path | None = None
 
     def open(self) -> Array:
         """Map the ids into memory, read-only."""
-        with translate_read_errors(self.path):
-            _check_size(self.path, self.offset + math.prod(self.shape) * self.dtype.itemsize, "it had at the start")
-            return np.memmap(self.path, self.dtype, "r", self.offset, self.shape, self.order)
+        path = self.copy or self.path
+        with translate_read_errors(path):
+            _check_size(path, self.offset + math.prod(self.shape) * self.dtype.itemsize, "it had at the start")
+            return np.memmap(path, self.dtype, "r", self.offset, self.shape, self.order)
+
+    def sample(self, blocks: int = FULL_SAMPLE) -> Array:
+        """Return evenly spaced blocks of the ids."""
+        return np.frombuffer(sample_bytes(self.copy or self.path, blocks, self.offset), self.dtype)
 
 
-def list_token_files(folder: Path) -> tuple[list[Path], list[Path]]:
-    """Return the token files of `folder` in the order of their names: those to train on, and the held-out ones.
-
-    Held-out files have a name such as `val.bin`, or else such as `test.bin`. Other entries are reported as ignored.
-    """
-    with translate_read_errors(folder):
-        entries = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
-    files = [path for path in entries if path.suffix.lower() in TOKEN_SUFFIXES and not path.is_dir()]
-    if not files:
-        raise UsageError(
-            f"A language model needs text or token ids, but the folder {folder} has no .npy or .bin file. Pass a text "
-            f"file, or a folder with such files, as {flag('data')}."
-        )
-    validation, test = (
-        [path for path in files if words & set(re.split("[^a-z]+", path.stem.lower()))]
-        for words in ({"val", "valid", "validation"}, {"test"})
-    )
-    training = sorted(set(files) - {*validation, *test})
-    training, held_out = (training, validation or test) if training else (files, [])
-    used = {each for path in (*training, *held_out) for each in (path, path.with_suffix(".idx"))}
-    if ignored := [path for path in entries if path not in used]:
-        notice(f"Ignoring {list_names(ignored)} in {folder}.")
-    return training, held_out
-
-
-def list_names(paths: Sequence[Path]) -> str:
-    """Return the first few file names of `paths`, for a message."""
-    more = f" and {len(paths) - _MAX_LISTED:,} more" if len(paths) > _MAX_LISTED else ""
-    return ", ".join(path.name for path in paths[:_MAX_LISTED]) + more
-
-
-def inspect_token_files(paths: Sequence[Path], dtype: TokenDtype | None, vocabulary: int) -> list[TokenFile]:
+def inspect_token_files(
+    paths: Sequence[Path], dtype: TokenDtype | None, vocabulary: int, *, checks_all: bool = True
+) -> list[TokenFile]:
     """Return the layout of each file. Those that do not state their type have the type `dtype`, or one that is guessed.
 
+    Without `checks_all`, the guess rests on a few files, as under `rules` up to version 6.
+
     Raises:
-        DataError: A file is truncated, or holds something other than integers.
+        DataError: A file is truncated, or holds something other than integers, or the files differ in type.
     """
-    stated = {path: _read_layout(path, is_typed=dtype is not None) for path in paths}
-    for file in stated.values():
-        if file and dtype and file.dtype.name != dtype and all(stated.values()):
-            raise UsageError(
-                f"{file.path} states that it holds {file.dtype.name}. Remove {flag('token_dtype', dtype)}."
-            )
+    tables = [path for path in paths if path.suffix.lower() in TABLE_SUFFIXES]
+    copies = dict(zip(tables, _copy_tables(tables, vocabulary), strict=True))
+    stated = {path: copies.get(path) or _read_layout(path, is_typed=dtype is not None) for path in paths}
     if not (raw := [path for path, file in stated.items() if file is None]):
+        for file in (file for file in stated.values() if file and dtype and file.dtype.name != dtype):
+            content = "the type of its ids" if file.copy else f"that it holds {file.dtype.name}"
+            raise UsageError(f"{file.path} states {content}. Remove {flag('token_dtype', dtype)}.")
         return [file for file in stated.values() if file]
-    guesses = {path: _guess_dtype(_sample_bytes(path), vocabulary) for path in pick_evenly(raw, _SAMPLED_FILES)}
-    evident = {guess[0]: path for path, guess in guesses.items() if guess}
-    if dtype:
-        chosen, reason = str(dtype), "as --token-dtype says"
-        for name, path in evident.items():
-            if np.dtype(name).itemsize != np.dtype(dtype).itemsize:
-                notice(f"{path} is read as {dtype}, but a sample of it looks like {name}. Check {flag('token_dtype')}.")
-    elif len(evident) > 1:
-        (first, first_path), (second, second_path), *_ = evident.items()
-        raise DataError(
-            f"{first_path} looks like {first}, but {second_path} like {second}. Give all files one type, or set it "
-            f"with {flag('token_dtype')}."
-        )
-    else:
-        default = "uint16" if vocabulary <= 1 << 16 else "uint32", "the usual type for this vocabulary"
-        chosen, reason = next(filter(None, guesses.values()), default)
-        reason += "; --token-dtype sets another type"
+    guesses = _guess_all(raw, vocabulary) if checks_all else _guess_some(raw, vocabulary)
+    chosen, reason = _confirm_dtype(dtype, guesses) if dtype else _choose_dtype(guesses, vocabulary)
     return [file or _make_raw_layout(path, chosen, reason) for path, file in stated.items()]
 
 
-def pick_evenly(items: Sequence[Any], count: int) -> list[Any]:
-    """Return up to `count` evenly spaced `items`, with the first and the last."""
-    count = min(count, len(items))
-    return [items[number * (len(items) - 1) // max(1, count - 1)] for number in range(count)]
+def _guess_some(paths: Sequence[Path], vocabulary: int) -> Guesses:
+    picked = pick_evenly(paths, _FULLY_SAMPLED_FILES)
+    guesses = {path: guess_dtype(sample_bytes(path), vocabulary, trusts_few_ids=True) for path in picked}
+    return {path: guess for path, guess in guesses.items() if guess}
+
+
+def _guess_all(paths: Sequence[Path], vocabulary: int) -> Guesses:
+    guesses: Guesses = {}
+    confirmed = set[str]()
+    picked = set(pick_evenly(paths, _FULLY_SAMPLED_FILES))
+    for path in paths:
+        guess = None if path in picked else guess_dtype(sample_bytes(path, QUICK_SAMPLE), vocabulary)
+        if path in picked or (guess and guess[0] not in confirmed):
+            guess = guess_dtype(sample_bytes(path), vocabulary)
+        if guess:
+            guesses[path] = guess
+            confirmed.add(guess[0])
+    return guesses or _guess_some([max(paths, key=lambda path: path.stat().st_size)], vocabulary)
+
+
+def _confirm_dtype(dtype: TokenDtype, guesses: Guesses) -> tuple[str, str]:
+    for name, paths in _group_by_dtype(guesses):
+        if np.dtype(name).itemsize != np.dtype(dtype).itemsize:
+            notice(
+                f"{_list_paths(paths)} is read as {dtype}, but a sample of it looks like {name}. Check "
+                f"{flag('token_dtype')}."
+            )
+    return str(dtype), spell_options(f"as {flag('token_dtype')} says")
+
+
+def _choose_dtype(guesses: Guesses, vocabulary: int) -> tuple[str, str]:
+    if len(groups := _group_by_dtype(guesses)) > 1:
+        (usual, usual_paths), *others = groups
+        exceptions = ", and ".join(f"{_list_paths(paths)} like {name}" for name, paths in others)
+        raise DataError(
+            f"{usual_paths[0]} looks like {usual}, but {exceptions}. Give all files one type, or set it with "
+            f"{flag('token_dtype')}."
+        )
+    name, reason = next(iter(guesses.values()), (_get_usual_dtype(vocabulary), "the usual type for this vocabulary"))
+    return name, spell_options(f"{reason}; {flag('token_dtype')} sets another type")
+
+
+def _group_by_dtype(guesses: Guesses) -> list[tuple[str, list[Path]]]:
+    """Return each guessed type with its files, the most frequent first."""
+    groups = defaultdict[str, list[Path]](list)
+    for path, (name, _) in guesses.items():
+        groups[name].append(path)
+    return sorted(groups.items(), key=lambda group: -len(group[1]))
+
+
+def _get_usual_dtype(vocabulary: int) -> str:
+    return "uint16" if vocabulary <= 1 << 16 else "uint32"
+
+
+def _list_paths(paths: Sequence[Path]) -> str:
+    return format_name_list([str(path) for path in paths], _MAX_LISTED)
+
+
+def _copy_tables(paths: Sequence[Path], vocabulary: int) -> list[TokenFile]:
+    """Return the layouts of plain copies of the ids in Parquet or Arrow files."""
+    if not paths:
+        return []
+    dtype, files, unused = np.dtype(_get_usual_dtype(vocabulary)).newbyteorder("<"), [], set[str]()
+    for path in with_progress(paths, len(paths), "Reading tables"):
+        copy, columns = cache_ids(path, dtype), list_token_columns(path)
+        reason = f"from the column {IDS}" + (f", without the padding in {PADDING}" if PADDING in columns else "")
+        files.append(TokenFile(path, dtype, (copy.stat().st_size // dtype.itemsize,), reason, copy=copy))
+        unused |= set(columns) - {IDS, PADDING}
+    if unused:
+        notice(f"Ignoring {format_name_list(sorted(unused))} in {_list_paths(paths)}. The loss covers all of {IDS}.")
+    return files
+
+
+def states_its_type(path: Path) -> bool:
+    """Return whether the file has a header or an index, and so certainly holds token ids."""
+    return _read_layout(path, is_typed=True) is not None
+
+
+def list_companions(path: Path) -> list[Path]:
+    """Return the paths of the files that may state the type of the ids in `path`."""
+    if path.suffix.lower() == ".ds":
+        return [path.with_name(f"{path.name}.metadata"), path.with_name(f"{path.name}.index")]
+    return [path.with_suffix(".idx")]
+
+
+def holds_side_data(path: Path) -> bool:
+    """Return whether a sample of the file looks like a mask or an index, and not like token ids."""
+    if path.suffix.lower() in TABLE_SUFFIXES:
+        return False
+    with translate_read_errors(path), path.open("rb") as file:
+        is_npy = file.read(len(np.lib.format.MAGIC_PREFIX)) == np.lib.format.MAGIC_PREFIX
+        file.seek(0)
+        stated = _read_npy_header(path, file) if is_npy else None
+    if stated and stated.dtype.kind not in "iubf":
+        return False
+    dtypes = [stated.dtype] if stated else [np.dtype(name) for name in ("u1", "<u2", "<u4", "<u8")]
+
+    def looks_so(blocks: int) -> bool:
+        sample = sample_bytes(path, blocks, stated.offset if stated else 0)
+        views = [np.frombuffer(sample, dtype, len(sample) // dtype.itemsize) for dtype in dtypes]
+        # Bytes of 0 and 1 are a mask of any type, and a mask of wider integers has no other bytes.
+        return is_mask(views[0]) or any(map(is_index, views))
+
+    return looks_so(QUICK_SAMPLE) and looks_so(FULL_SAMPLE)
+
+
+def check_is_written(name: str, parts: Sequence[TokenFile | Array]) -> None:
+    """Issue a notice if a sample of `parts` has long runs of zeros. Messages call an array `name`."""
+    shares = {}
+    for part in parts:
+        if not isinstance(part, TokenFile):
+            shares[name] = measure_zero_runs(sample_array(part))
+        elif len(parts) <= _FULLY_SAMPLED_FILES or measure_zero_runs(part.sample(QUICK_SAMPLE)):
+            shares[str(part.path)] = measure_zero_runs(part.sample())
+    if names := [f"{path} (about {share:.0%})" for path, share in shares.items() if share]:
+        notice(
+            f"There are long runs of zeros in {format_name_list(names, _MAX_LISTED)}. They are trained and evaluated "
+            "on like other ids. If they are padding, or the file was not written to its end, remove them."
+        )
 
 
 def check_token_array(name: object, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:
@@ -148,23 +247,21 @@ def check_token_array(name: object, dtype: np.dtype[Any], shape: tuple[int, ...]
         )
 
 
-def holds_text(path: Path) -> bool:
-    """Return whether a sample of the file is UTF-8 text."""
-    return _is_text(_sample_bytes(path))
-
-
 def _read_layout(path: Path, *, is_typed: bool) -> TokenFile | None:
     """Return the layout that the file's header or index states, or None if it holds nothing but the ids."""
     with translate_read_errors(path), path.open("rb") as file:
         head = file.read(12)
         if head.startswith(np.lib.format.MAGIC_PREFIX):
             file.seek(0)
-            return _read_npy_header(path, file)
+            stated = _read_npy_header(path, file)
+            check_token_array(path, stated.dtype, stated.shape)
+            _check_size(path, stated.offset + math.prod(stated.shape) * stated.dtype.itemsize, "its header states")
+            return stated
     if len(head) == 12 and (dtype := _LLMC_DTYPES.get(int.from_bytes(head[:4], "little"))):
         count = int.from_bytes(head[8:], "little")
         _check_size(path, _LLMC_HEADER_BYTES + count * np.dtype(dtype).itemsize, "its llm.c header states")
         return _make_raw_layout(path, dtype, "as the llm.c header says", _LLMC_HEADER_BYTES)
-    if layout := _read_megatron_index(path):
+    if layout := _read_datatrove_files(path) if path.suffix.lower() == ".ds" else _read_megatron_index(path):
         return layout
     if is_typed:
         return None
@@ -183,9 +280,7 @@ def _read_npy_header(path: Path, file: io.BufferedReader) -> TokenFile:
         shape, by_columns, dtype = read(file)
     except Exception as error:  # NumPy parses the header as Python source, which fails in many ways.
         raise DataError(f"The header of {path} is damaged ({error}). Copy or write the file again.") from error
-    check_token_array(path, dtype, shape)
-    _check_size(path, file.tell() + math.prod(shape) * dtype.itemsize, "its header states")
-    shape = (math.prod(shape),) if 1 in shape else shape
+    shape = (math.prod(shape),) if len(shape) == 2 and 1 in shape else shape
     return TokenFile(path, dtype, shape, offset=file.tell(), order="F" if by_columns else "C")
 
 
@@ -210,6 +305,25 @@ def _read_megatron_index(path: Path) -> TokenFile | None:
     return _make_raw_layout(path, dtype, "as Megatron's .idx file says")
 
 
+def _read_datatrove_files(path: Path) -> TokenFile | None:
+    metadata, index = list_companions(path)
+    if metadata.is_file():  # Its lines are "TOKENIZER|BYTES PER ID" and the number of ids.
+        with translate_read_errors(metadata), metadata.open("rb") as file:
+            match = re.match(rb".*\|([24])\s*\n([0-9]{1,18})\b", file.read(1 << 12))
+        if match:
+            _check_size(path, int(match[1]) * int(match[2]), f"{metadata.name} states")
+            return _make_raw_layout(path, _DATATROVE_DTYPES[int(match[1])], "as datatrove's metadata say")
+    if index.is_file() and index.stat().st_size >= 8:  # It has the end of each document as a uint64.
+        with translate_read_errors(index), index.open("rb") as file:
+            file.seek(-8, io.SEEK_END)
+            count = int.from_bytes(file.read(), "little")
+        for size, dtype in _DATATROVE_DTYPES.items():
+            if count * size == path.stat().st_size:
+                return _make_raw_layout(path, dtype, "as datatrove's index says")
+        notice(f"Ignoring {index}, which does not match the size of {path.name}. That file may be truncated.")
+    return None
+
+
 def _make_raw_layout(path: Path, name: str, reason: str, offset: int = 0) -> TokenFile:
     dtype = np.dtype(name).newbyteorder("<")
     count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
@@ -226,46 +340,3 @@ def _check_size(path: Path, expected: int, source: str) -> None:
         raise DataError(
             f"{path} is truncated: it has {size:,} bytes of the {expected:,} that {source}. Copy or write it again."
         )
-
-
-def _sample_bytes(path: Path) -> bytes:
-    """Return evenly spaced blocks of the file. Each begins and ends at a multiple of 8 bytes."""
-    with translate_read_errors(path), path.open("rb", buffering=0) as file:
-        blocks = []
-        for start in pick_evenly(range(0, path.stat().st_size, _BLOCK_BYTES), _BLOCKS):
-            file.seek(start)
-            blocks.append(file.read(_BLOCK_BYTES))
-    sample = b"".join(blocks)
-    return sample[: len(sample) // 8 * 8]
-
-
-def _is_text(sample: bytes) -> bool:
-    cut_characters = 6 * _BLOCKS  # Either end of a block can split a character.
-    invalid = sample.decode(errors="replace").count("\N{REPLACEMENT CHARACTER}")
-    is_valid = invalid <= min(cut_characters, len(sample) // 100)
-    return bool(sample) and is_valid and not re.search(rb"[\x00-\x08\x0e-\x1a]", sample)
-
-
-def _guess_dtype(sample: bytes, vocabulary: int) -> tuple[str, str] | None:
-    """Return the type of the ids in `sample` and the evidence for it, or None if there is none.
-
-    The type must not follow from which ids fit the vocabulary, since any file fits as bytes. It follows from the two
-    halves of a word: they are distributed alike if they are two ids, but the upper half of one id is small.
-    """
-    if not any(sample):
-        return None
-    if _is_text(sample):
-        return "uint8", "because a sample is text"
-    for name, half, limit in (("int64", "<u4", 1), ("uint32", "<u2", 64)):
-        words = np.frombuffer(sample, half).reshape(-1, 2)
-        lower, upper = words[words.any(1)].T
-        if np.mean((upper < limit) & (upper < lower)) > 0.9:
-            return name, f"because a sample has a small number in every {np.dtype(name).itemsize} bytes"
-    even, odd = (np.bincount(half, minlength=256) for half in np.frombuffer(sample, np.uint8).reshape(-1, 2).T)
-    values = np.count_nonzero(even + odd)
-    chi_squared = ((even - odd) ** 2 / np.maximum(even + odd, 1)).sum()
-    if chi_squared > values + 6 * math.sqrt(2 * values):
-        return "uint16", "because the even and odd bytes of a sample differ"
-    if len(sample) >= _BLOCK_BYTES and (vocabulary <= 256 or values < 256):
-        return "uint8", "because the even and odd bytes of a sample are alike"
-    return None

@@ -135,8 +135,8 @@ def as_dataset(
             `scale="auto"` scales only 8-bit integers and the arrays that `as_pictures` accepts.
         labels: Name of the column or array that holds the labels. Default: detected.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. With 6,
-            it is read as `train` and `fit` read it.
+        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. 7 is the
+            version of `train` and `fit`.
         reload_each_epoch: Whether the items of a PyTorch dataset are read again in every epoch instead of once.
         anew: Deprecated alias of `reload_each_epoch`.
         length: Number of examples per epoch for an `IterableDataset`.

@@ -12,7 +12,7 @@ from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
 BOOLEANS = {"false": 0, "true": 1}
-DURATION, MARKED, COMPACT = "duration", "marked", "compact"
+DURATION, MARKED, COMPACT, MONTH_FIRST = "duration", "marked", "compact", "month first"
 _ZERO_FRACTION = re.compile(r"(-?\d+)\.0")
 
 

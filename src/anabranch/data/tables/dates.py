@@ -82,6 +82,11 @@ def find_day_orders(texts: Iterable[str]) -> tuple[set[bool], str]:
     return orders, example
 
 
+def guess_day_first(example: str, decimal_mark: str) -> bool:
+    """Return whether the ambiguous date `example` probably begins with its day, as dates with dots do."""
+    return "." in example[:3] or (bool(example) and decimal_mark == ",")
+
+
 def zone_name(zone: tzinfo | None) -> str:
     """Return a name under which a time zone can be stored, or "" for None. A zone without one is stored as UTC."""
     with suppress(KeyError, ValueError, TypeError):

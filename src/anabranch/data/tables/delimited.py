@@ -20,6 +20,7 @@ import pandas as pd
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Header, Schema, TableReader, default_schema
 from anabranch.data.labels import find_name_indices
+from anabranch.data.tables.cells import COMPACT, MARKED
 from anabranch.data.tables.detection import detect as detect_layout
 from anabranch.data.tables.detection import detect_with_marks, detect_with_years
 from anabranch.data.tables.encoding import CategoryNames
@@ -114,7 +115,7 @@ def read_table_chunks(
 
 
 def _allow_marks(detect: Callable[[str], TableLayout], schema: Schema) -> Callable[[str], TableLayout]:
-    has_marks = schema.table and any(column.notation for column in schema.table.features)
+    has_marks = schema.table and any(column.notation in (MARKED, COMPACT) for column in schema.table.features)
     return partial(detect_with_marks, detect) if schema.spreadsheet_notation or has_marks else detect
 
 

@@ -24,6 +24,7 @@ from anabranch.data.tables.text import (
     split_lines,
     trim_empty_cells,
 )
+from anabranch.errors import flag
 
 MAX_PREAMBLE_ROWS = 10  # Maximum number of rows with titles, column names and units.
 _SAMPLED_VALUES = 400  # Number of values checked for being integers.
@@ -103,8 +104,8 @@ def find_header(
     )
     signs = _count_header_signs(sampled[begin], columns)
     if signs > 1 or is_range_header(rows[begin], rows[begin + 1]):
-        return begin + 1, begin, (f"{first} the header. If it is data, use --header no",)
-    return begin, None, (f"{first} data. If it is the header, use --header yes",) * signs
+        return begin + 1, begin, (f"{first} the header. If it is data, use {flag('header', 'no')}",)
+    return begin, None, (f"{first} data. If it is the header, use {flag('header', 'yes')}",) * signs
 
 
 def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool) -> bool:
@@ -265,7 +266,7 @@ def detect_with_years(text: str) -> TableLayout:
     are_rare = 10 * sum(map(bool, map(_YEAR.fullmatch, below))) < len(below)
     if not (is_rising and are_rare and all(map(_YEAR.fullmatch, years.values()))):
         return layout
-    note = "the first row has years, and is treated as the header. If it is data, use --header no"
+    note = f"the first row has years, and is treated as the header. If it is data, use {flag('header', 'no')}"
     return replace(layout := detect(text, "yes"), notes=(*layout.notes, note))
 
 

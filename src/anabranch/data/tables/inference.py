@@ -11,8 +11,15 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Schema
-from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, parse_cell
-from anabranch.data.tables.dates import find_day_orders, parse_compact_date, parse_date, parse_duration, zone_name
+from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, MONTH_FIRST, parse_cell
+from anabranch.data.tables.dates import (
+    find_day_orders,
+    guess_day_first,
+    parse_compact_date,
+    parse_date,
+    parse_duration,
+    zone_name,
+)
 from anabranch.data.tables.numerals import (
     infer_decimal_marks,
     is_currency,
@@ -220,7 +227,9 @@ class TypeInference:
         if 2 * len(dates) <= len(sample):
             return None
         orders, example = find_day_orders(cells)
-        day_first = min(orders) if orders else "." in example[:3] or (bool(example) and self._table_mark == ",")
+        day_first = min(orders) if orders else guess_day_first(example, self._table_mark if example else "")
+        if orders == {False}:
+            column = replace(column, notation=MONTH_FIRST)
         column = replace(column, type="date", day_first=day_first, zone=zone_name(dates[0].tzinfo))
         if (accepted := self._accept(column, cells)) and example and not orders:
             self.notes.append(

@@ -6,7 +6,8 @@ from dataclasses import replace
 import numpy as np
 
 from anabranch.data.labels import find_name_indices
-from anabranch.data.tables.cells import DURATION
+from anabranch.data.tables.cells import DURATION, MONTH_FIRST
+from anabranch.data.tables.dates import find_day_orders, guess_day_first
 from anabranch.data.tables.numerals import infer_decimal_marks, split_unit
 from anabranch.data.tables.schema import ColumnSchema, TableSchema
 from anabranch.data.tables.table import Table
@@ -78,6 +79,26 @@ def adopt_decimal_mark(table: Table, columns: dict[int, ColumnSchema]) -> dict[i
                 continue  # The file mixes both marks, which is reported with the location of a cell.
             adopted |= {index: replace(columns[index], decimal=other, grouped=False) for index in group}
     return adopted
+
+
+def adopt_day_order(table: Table, index: int, column: ColumnSchema, notes: list[str], *, keep: bool) -> ColumnSchema:
+    """Return `column` with the order of day and month that a new table has, and add a note if that is a guess.
+
+    The order is that of the training table if its dates showed one, or with `keep`.
+    """
+    if column.type != "date" or table.kind(index) != "O":
+        return column
+    orders, example = find_day_orders(table.strings(index)[0])
+    is_known = column.day_first or column.notation == MONTH_FIRST
+    if not (is_known or keep):
+        column = replace(column, day_first=min(orders) if orders else guess_day_first(example, table.decimal or ""))
+    if example and not orders:
+        notes.append(
+            f"The dates in {table.describe_column(index)} of {table.path}, such as '{example}', are ambiguous and are "
+            f"read with the {'day' if column.day_first else 'month'} first{', as in training' if is_known else ''}. If "
+            "that is wrong, write them as 2020-12-31"
+        )
+    return column
 
 
 def describe_differences(table: Table, index: int, column: ColumnSchema) -> list[str]:

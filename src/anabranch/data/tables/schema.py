@@ -34,7 +34,7 @@ class ColumnSchema:
         fragile_share: Share of the rows whose category, such as "None", `pandas.read_csv` would read as missing.
         spellings: Numeric labels as they are written, such as "1.0", if that is not as plain integers.
         notation: "marked" if numbers may be written as (5) or 5- for -5, or as limits such as <5. "compact" for dates
-            such as 20240131.
+            such as 20240131, and "month first" for dates such as 01/31/2024.
     """
 
     name: str

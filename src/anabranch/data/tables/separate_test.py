@@ -77,6 +77,7 @@ def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | No
         weights=config.schema.weights,
         table=train.table,
         spreadsheet_notation=config.schema.spreadsheet_notation,
+        adopted_day_order=config.behavior.adopted_day_order,
     )
     # The label column may have another position in the test set.
     return schema, train.label_column if train.label_column and config.labels else config.labels

@@ -91,12 +91,20 @@ def _read_training_table(
             target, None if label_index is None else overrides.get(label_index), counted, notes, schema
         )
         column = replace(column, position=-1 if label_index is None else label_index)
-    y, rows = _read_labeled_rows(table, target, column, notes)
+    y, rows = _read_labeled_rows(table, target, column, notes, keep=schema.keep_unlabeled)
+    unlabeled = 0
+    if rows is not None and y is not None and schema.keep_unlabeled:
+        others = np.setdiff1d(np.arange(len(table)) if weights is None else np.flatnonzero(weights), rows)
+        unlabeled = len(others)
+        rows = np.concatenate([rows, others])
+        y = np.concatenate([y, y[:1].repeat(unlabeled, axis=0)])
     if rows is not None:
         table, weights = table.take(rows), None if weights is None else weights[rows]
     counted = None if weights is None or weights.all() or not weights.any() else np.flatnonzero(weights)
     sample, indices = _take(table, counted), [index for index in range(table.width) if index != label_index]
     sample_y = y if y is None or counted is None else y[counted]
+    if sample_y is not None and unlabeled:
+        sample_y = sample_y[:-unlabeled]
     columns = _infer_columns(sample, indices, unused, overrides, sample_y, notes, schema)
     if counted is not None:
         columns = [_with_all_strays(table, column) for column in columns]
@@ -104,7 +112,7 @@ def _read_training_table(
     features = {column.position: column for column in known.features}
     roles.check_has_features(table, list(features))
     content = _build_content(table, features, known, label_index, notes, unify_spaces=schema.checked)
-    return replace(content, y=y, rows=rows, weights=weights)
+    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled)
 
 
 def _take(table: Table, rows: Array | None) -> Table:
@@ -223,9 +231,12 @@ def _with_all_strays(table: Table, column: ColumnSchema) -> ColumnSchema:
 
 
 def _read_labeled_rows(
-    table: Table, target: Target | Array | None, column: ColumnSchema | None, notes: list[str]
+    table: Table, target: Target | Array | None, column: ColumnSchema | None, notes: list[str], *, keep: bool = False
 ) -> tuple[Array | None, Array | None]:
-    """Return the labels that are not missing, and the indices of their rows or None if that is all rows."""
+    """Return the labels that are not missing, and the indices of their rows or None if that is all rows.
+
+    A note says that the other rows are dropped or, with `keep`, used for pretraining.
+    """
     if target is None:
         return None, None
     if isinstance(target, Target):
@@ -241,8 +252,8 @@ def _read_labeled_rows(
         raise DataError(f"Found no labels for {table.path}: all values of {subject} are missing. Fill them in.")
     where = f" in {subject}" if not isinstance(target, Target) or target.table.names else ""
     notes.append(
-        f"Dropping {format_count(int(missing.sum()), 'row')} of {table.path} with a missing target{where}, starting "
-        f"with {table.locate_row(int(missing.argmax()))}"
+        f"{'Only pretraining uses' if keep else 'Dropping'} {format_count(int(missing.sum()), 'row')} of {table.path} "
+        f"with a missing target{where}, starting with {table.locate_row(int(missing.argmax()))}"
     )
     return y[~missing], np.flatnonzero(~missing)
 
@@ -267,7 +278,11 @@ def _infer_columns(
     notes: list[str],
     schema: Schema,
 ) -> list[ColumnSchema]:
-    """Return the schema of each of the columns `indices`, and add a note for each kind of column that is excluded."""
+    """Return the schema of each of the columns `indices`, and add a note for each kind of column that is excluded.
+
+    `y` has the labels of the first rows. Any other rows have none.
+    """
+    labeled = table if y is None or len(y) == len(table) else table.take(np.arange(len(y)))
     excluded: dict[int | None, tuple[ColumnType, str]] = {
         index: ("ignored", reason) for index, reason in unused.items()
     }
@@ -275,7 +290,7 @@ def _infer_columns(
     inference, is_regression = TypeInference(table, notes, schema), schema.checked and _holds_amounts(y, schema.problem)
     undated = [index for index in open_ if table.kind(index) not in "mM" and not inference.has_compact_dates(index)]
     if schema.checked and y is not None and y.ndim == 1:
-        identifiers, counters = check_identifiers(table, undated, y, is_regression=is_regression)
+        identifiers, counters = check_identifiers(labeled, undated, y, is_regression=is_regression)
     else:
         identifiers, counters = find_identifiers(table, undated), []
     excluded |= dict.fromkeys(identifiers, ("identifier", _IDENTIFIERS))
@@ -287,7 +302,7 @@ def _infer_columns(
     columns = {index: inference.infer(index, overrides.get(index)) for index in indices if index not in excluded}
     usable = [index for index in open_ if index in columns and columns[index].type in FEATURE_TYPES]
     if y is not None and y.ndim == 1:
-        copies = find_label_copies(table, usable, y, is_regression=is_regression)
+        copies = find_label_copies(labeled, usable, y, is_regression=is_regression)
         if len(copies) < sum(column.type in FEATURE_TYPES for column in columns.values()):
             excluded |= dict.fromkeys(copies, ("ignored", _COPIES))
     if y is not None and not schema.keep_constant and len(table) > 1:
@@ -333,6 +348,10 @@ def _read_new_table(
     if label_index is not None and known.target and not predicting:
         columns[label_index] = known.target
     columns = matching.adopt_decimal_mark(table, columns)
+    for index in indices:
+        columns[index] = matching.adopt_day_order(
+            table, index, columns[index], notes, keep=not schema.adopted_day_order
+        )
     features = {index: columns[index] for index in indices}
     adopted = {column.position: column for column in features.values()}
     known = replace(known, columns=tuple(adopted.get(column.position, column) for column in known.columns))

@@ -28,7 +28,7 @@ from typeguard import TypeCheckError, check_type
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config
 from anabranch.data import CURRENT_RULES, Source
-from anabranch.data.legacy.rules import TYPED_RULES
+from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tables.frames import features_of, is_frame
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
@@ -89,7 +89,7 @@ def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[
 def _with_declared_categories(settings: dict[str, Any], data: Any, folder: Path) -> dict[str, Any]:
     """Add a DataFrame's `category` columns of numbers to the option `categorical`, because a CSV file has no dtypes."""
     frame, stored = features_of(data), read_terms(folder)
-    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) not in (2, TYPED_RULES, CURRENT_RULES):
+    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) in (1, 3, UNTYPED_RULES):
         return settings
     assigned = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
     names = [

@@ -123,7 +123,7 @@ class RunObjects:
     def compute_checksums(self, candidates: Sequence[Candidate], dataset: Dataset) -> dict[str, str]:
         """Return a checksum of each object, by argument name. `dataset` is the data of a tuning run."""
         inputs = self.inputs
-        sampled = compute_fingerprint(dataset.train, dataset.test, dataset.classes).as_json()
+        sampled = compute_fingerprint(dataset.train, dataset.test, dataset.classes, dataset.unlabeled).as_json()
         summarize = _sample_tokens if names_language_model(inputs.model) else _summarize_data
         objects = {name: getattr(inputs, name) for name in _CHECKED} | {
             "model": inputs.model,

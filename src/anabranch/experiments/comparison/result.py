@@ -14,8 +14,12 @@ from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.experiments.comparison.verdict import format_conclusion
 from anabranch.experiments.comparison.writing import describe_caveats
 from anabranch.simulation.sweep import FINISHED, Row, compute_speed_up, describe_speed_up
+from anabranch.strategies.parser import list_strategy_options
+from anabranch.training.config.schema import Config
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
+from anabranch.utils.keywords import RepeatableKeywords
+from anabranch.utils.option_names import to_stored_name
 
 
 @dataclass(frozen=True)
@@ -90,16 +94,35 @@ class Comparison:
         They hold every training setting of the compared run, including the tuned learning rate, and a schedule spans
         the new run. Add the model, the data with the options that say how to read it, the loss, the length, and what
         to measure and write: `fit(model, data, epochs=10, **result.fit_arguments())`. The cluster, the backend and the
-        device are left out too.
+        device are left out too. You may repeat a setting such as `dtype` or `scale` in that call, and yours then wins.
         """
         name = self.ranking[0].strategy if strategy is None else strategy
         if name not in self.arguments:
             raise unknown_name("strategy", name, self.arguments)
-        return dict(self.arguments[name])
+        arguments = self.arguments[name]
+        return RepeatableKeywords(arguments, {key for key, value in arguments.items() if _may_be_repeated(key, value)})
 
     def __repr__(self) -> str:
         location = [f"Results are in {self.folder}"] if self.folder else []
         return "\n".join([self.table, *self.notes, *filter(None, [self.optimizers]), *location, self.answer])
+
+
+def _may_be_repeated(name: str, value: object) -> bool:
+    """Return whether release 0.2 left this argument out of `fit_arguments`, so that its programs pass it themselves."""
+    if name in ("strategy", "workers", "batch_size", "learning_rate", "momentum", "scheduler"):
+        return False
+    if name in (
+        "optimizer",
+        "accumulate",
+        "clip_norm",
+        "schedule",
+        "warm_up",
+        "warm_up_steps",
+        "decay",
+        "weight_decay",
+    ):
+        return bool(value == Config()[name])
+    return to_stored_name(name) not in list_strategy_options()
 
 
 def make_comparison(study: Study, folder: Path) -> Comparison:

@@ -76,6 +76,7 @@ def spread(
     broadcast_buffers: bool = True,
     survive: bool = False,
     store: Store | str | None = None,
+    join: Store | str | None = None,
     site: str | None = None,
     min_replicas: int | None = None,
     deadline: float | None = None,
@@ -124,6 +125,7 @@ def spread(
         store: The coordinator at which separately started sites meet, as "HOST:PORT" or as a torch.distributed store.
             A site is the ranks that shard the module, or those of `process_group` or of a DDP wrapper, or else this
             process. "allreduce" takes exactly `min_replicas` sites, and ends if one fails.
+        join: Another name of `store`, as in `fit` and `anabranch train`.
         site: With `store`, the name of this site, which should also select its data. Default: host name and process ID.
         min_replicas: Number of sites below which training waits, with `survive` or `store`. Default: 1.
         deadline: Seconds after which a round continues without a slow site, which then rejoins. Default: no limit.
@@ -154,12 +156,16 @@ def spread(
     with using_python_option_names():
         options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
         world = options.pop("world")
+        if store is not None and join is not None:
+            raise UsageError("join and store are two names of one argument. Remove one of them.")
+        store = join if store is None else store
         resolved_strategy, optimizers = (
             resolve_strategy(strategy, options, steps_per_epoch),
             unwrap_optimizers(optimizer),
         )
         check_examples(examples, resolved_strategy)
-        check_optimizers(optimizers, resolved_strategy)
+        if store is not None:
+            check_optimizers(optimizers, resolved_strategy)
         check_module(module)
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
@@ -189,6 +195,8 @@ def spread(
                     comm, resolved_strategy, f"{steps_per_epoch=}, {allreduce=}, {sizes} trained parameters, {survive=}"
                 )
                 _check_same_sharding(comm, shards)
+                if comm.size > 1:
+                    check_optimizers(optimizers, resolved_strategy)
                 if not survive:
                     comm = undo.enter_context(
                         open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
@@ -271,6 +279,7 @@ class Spread:
         self.comm, self.strategy, self._sites = comm, strategy, sites
         self._site, self._fsdp_modules = site, find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
+        self._has_reported_edit = False
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
         buffers = BufferBroadcast(
@@ -383,7 +392,7 @@ class Spread:
         when it likes, and gets the weights of the last round with its own buffers.
 
         Changes that you make to the weights or buffers inside it are kept. Make them on all ranks: changed weights
-        count as loaded ones.
+        count as loaded ones. The first such change gets a notice.
 
         Example:
             >>> import anabranch
@@ -547,10 +556,17 @@ class Spread:
             self._reshard()
             with default_modes(), torch.no_grad():
                 tensors = self._get_local_tensors()
-                for runner in self._runners:
-                    runner.use_local_weights(alone=alone)
+                is_edited = [runner.use_local_weights(alone=alone) for runner in self._runners]
+                is_edited += [tensors.get(name) is not local for name, local in self._swapped[0].items()]
                 if tensors:
                     self._state.load(tensors)
+            self._swapped = None
+            if any(is_edited) and not (alone or self._has_reported_edit):
+                self._has_reported_edit = True
+                notice(
+                    "The weights or buffers were changed inside synchronized(), and training continues with the "
+                    "change. Release 0.2 undid it. To keep training unaffected, change a copy of the module."
+                )
         self._swapped = None
 
     def _announce_load(self) -> None:

@@ -249,17 +249,19 @@ class Runner:
             self._swapped = _SwappedWeights(local, synchronized)
             self.flat.push()
 
-    def use_local_weights(self, *, alone: bool = False) -> None:
-        """Give the module this rank's weights back, unless the user has changed the synchronized ones.
+    def use_local_weights(self, *, alone: bool = False) -> bool:
+        """Give the module this rank's weights back, unless the user has changed the synchronized ones. Return if so.
 
         This is collective inside a site, unless the rank is `alone` because it has raised an exception.
         """
         swapped, self._swapped, self._is_synchronized = self._swapped, None, False
         is_edited = swapped is not None and self._is_edited(swapped.synchronized)
-        if is_edited if alone else self._on_any_shard(is_edited):
+        is_edited = is_edited if alone else self._on_any_shard(is_edited)
+        if is_edited:
             self.edits.announced = True
         elif swapped:
             self._swap_weights(swapped.local)
+        return is_edited
 
     def _is_edited(self, weights: Tensor) -> bool:
         """Return whether any parameter differs from its part of `weights` [P] by more than rounding errors."""

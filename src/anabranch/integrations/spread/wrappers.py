@@ -14,10 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences
+from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences, hash_on_device
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models.flat import check_device, to_local
-from anabranch.models.state import ModuleState, fingerprint, is_dense
+from anabranch.models.state import ModuleState, is_dense
 from anabranch.objectives.base import is_all_finite
 from anabranch.utils.copy_on_write import get_address
 from anabranch.utils.notices import notice
@@ -52,7 +52,7 @@ class BufferBroadcast:
             return self.enabled
         if compares_values and self._hashes:
             hashes = zip(self._hashes, self._buffers().values(), strict=True)
-            self._has_hidden_writes = not all(torch.equal(old, fingerprint(x)) for old, x in hashes)
+            self._has_hidden_writes = not all(torch.equal(old, hash_on_device(x)) for old, x in hashes)
             if self._has_hidden_writes and step > self._equal_after + 1:
                 notice(
                     f"A buffer was changed through .data after step {self._equal_after:,}, and is broadcast only from "
@@ -69,7 +69,7 @@ class BufferBroadcast:
     def _record(self) -> None:
         self._versions = self._list_versions()
         is_watched = self.enabled and not self._has_hidden_writes
-        self._hashes = [fingerprint(x) for x in self._buffers().values()] if is_watched else []
+        self._hashes = [hash_on_device(x) for x in self._buffers().values()] if is_watched else []
 
     def _buffers(self) -> dict[str, Tensor]:
         return {

@@ -144,19 +144,25 @@ def _total_seconds(lines: Sequence[dict[str, Any]]) -> float:
 
 
 class TimeLimit(Callback):
-    """A callback that stops training early if one more epoch would exceed the time limit `seconds`.
+    """A callback that ends the current task if one more epoch would exceed the time limit `seconds`.
 
-    It ends only the current task, and at least one epoch always runs.
+    If the limit passes within an epoch, the journal ends that epoch early and calls `expire`.
     """
 
     def __init__(self, seconds: float) -> None:
-        self._total_seconds = seconds
+        self.seconds = seconds
+        self._has_expired = False
+
+    def expire(self) -> None:
+        """Record that the current epoch ends early, and with it the task."""
+        self._has_expired = True
 
     def on_epoch(self, epoch: Epoch) -> bool:
+        has_expired, self._has_expired = self._has_expired, False
         count = epoch.evaluation or epoch.number
-        should_stop = not epoch.last and epoch.seconds * (count + 1) / count > self._total_seconds
+        should_stop = has_expired or (not epoch.last and epoch.seconds * (count + 1) / count > self.seconds)
         if should_stop:
-            position = f"step {epoch.steps:,}" if epoch.evaluation else f"epoch {epoch.number}"
+            position = f"step {epoch.steps:,}" if epoch.evaluation or has_expired else f"epoch {epoch.number}"
             notice(f"The time limit ended {epoch.task} after {position}.")
         return should_stop
 

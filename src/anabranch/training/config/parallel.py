@@ -21,7 +21,7 @@ from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.parser import choose_hosting, needs_server_ranks
-from anabranch.utils.fields import DefaultFalse, Option, option, options_of
+from anabranch.utils.fields import DefaultFalse, DefaultStr, Option, option, options_of
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.option_names import (
     STANDARD_NAMES,
@@ -124,9 +124,13 @@ def format_momentum_free_strategies() -> str:
     return f"{', '.join(names)} and {last}"
 
 
+DEFAULT_STRATEGY = DefaultStr("averaging")
+"""The default strategy. Unlike an explicit "averaging", it yields to allreduce in a run that ends within an epoch."""
+
+
 @dataclass(frozen=True)
 class _Workers:
-    strategy: Annotated[str, tyro.conf.arg(metavar="NAME", help=_STRATEGY_HELP)] = "averaging"
+    strategy: Annotated[str, tyro.conf.arg(metavar="NAME", help=_STRATEGY_HELP)] = DEFAULT_STRATEGY
     every: int | None = None  # Only fixes the position in `config.toml`. The strategies declare the option.
     workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = option(
         1, least=1, reason="training needs at least one worker"

@@ -1,8 +1,11 @@
 """Resolution of the options that a user left unset, with the heuristics in `anabranch.training.config.defaults`."""
 
+import math
 from dataclasses import replace
 from typing import Any
 
+from anabranch.errors import flag, spell_options
+from anabranch.strategies.catalogue import CATALOGUE
 from anabranch.training.config.defaults import (
     DEFAULT_BATCH_SIZE,
     FEW_STEPS,
@@ -20,11 +23,41 @@ from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.training.config.tables import ReplacedOptimizer
-from anabranch.utils.fields import DefaultFloat
-from anabranch.utils.formatting import format_count
+from anabranch.utils.fields import DefaultFloat, DefaultStr
+from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
+from anabranch.utils.status import logger
 
 SITE_CHECKPOINT_SECONDS = 300
 """The default interval of a site. Each checkpoint waits for the transfer in flight, and so holds up the other sites."""
+
+SHORT_RUN_STRATEGY = "allreduce"
+
+
+def resolve_strategy(config: Config, examples: int) -> Config:
+    """Return `config` with allreduce, if the default strategy would synchronize the workers only at the end.
+
+    `examples` is the number of training examples over all workers.
+    """
+    parallel, training, model = config.parallel, config.training, config.model.description
+    if not (isinstance(parallel.strategy, DefaultStr) and config.run.behavior.allreduce_in_short_runs):
+        return config
+    config = config.with_options(strategy=str(parallel.strategy))
+    if not 1 < parallel.workers <= examples or parallel.join is not None or model.kind == "dbn":
+        return config
+    if not parallel.explicit_strategy_options().keys() <= set(CATALOGUE[SHORT_RUN_STRATEGY].takes):  # such as `every`
+        return config
+    batch = max(1, PhaseOptions.of(resolve_defaults(config, examples).training).batch * training.accumulate)
+    steps_per_epoch = math.ceil(math.ceil(examples / parallel.workers) / batch)
+    is_one_pass = model.is_language_model and training.epoch_limit == 1
+    if not is_one_pass and (training.max_steps is None or training.max_steps > steps_per_epoch):
+        return config
+    message = (
+        f"Using {SHORT_RUN_STRATEGY}, because training ends within its first epoch, and averaging would synchronize "
+        f"the workers only once. For local steps, pass {flag('every', 16)}."
+    )
+    for line in wrap_lines(spell_options(message), COLUMNS):
+        logger.info(line)
+    return config.with_options(strategy=SHORT_RUN_STRATEGY)
 
 
 def resolve_defaults(
@@ -35,6 +68,7 @@ def resolve_defaults(
     variance: float | None = None,
     offset: float = 0.0,
     parameters: int | None = None,
+    unlabeled: int = 0,
 ) -> Config:
     """Return `config` with default values for its unset hyperparameters and validation fraction.
 
@@ -45,6 +79,7 @@ def resolve_defaults(
         variance: Variance of the features, if the visible units are Gaussian.
         offset: Squared norm of the mean example, if the network takes flat inputs.
         parameters: Number of model parameters, if known.
+        unlabeled: Number of the `examples` that have no label, and are not used for fine-tuning.
     """
     if layerwise is None:
         layerwise = config.model.description.kind == "dbn"
@@ -94,7 +129,7 @@ def resolve_defaults(
         model=_resolve_initial_std(config, heuristics) if is_short_run else config.model,
         parallel=_resolve_strategy_options(config, heuristics),
         training=_resolve_training(config, heuristics),
-        finetuning=_resolve_finetuning(config, examples, layerwise=layerwise, few=is_short_run),
+        finetuning=_resolve_finetuning(config, examples - unlabeled, layerwise=layerwise, few=is_short_run),
     )
 
 

@@ -96,7 +96,7 @@ class DataOptions:
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table starts with a row of column names. Default: detected."""
     token_dtype: Annotated[TokenDtype | None, tyro.conf.arg(metavar="TYPE")] = None
-    """Integer type of a .bin file of token ids: uint8, uint16, uint32, int32 or int64.
+    """Integer type of a file of token ids: uint8, uint16, uint32, int32 or int64.
     Default: taken from its header or index, or else detected in a sample."""
     test_data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = option(None, local=True)
     """File or directory with the test set. A table is read with the column types of the training data."""
@@ -367,7 +367,7 @@ class RunOptions:
     test_each_epoch: bool = False
     """Also measure and record the test error after every supervised epoch."""
     max_seconds: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
-    """Time limit for training. The run stops after the last epoch that fits.
+    """Time limit for training. The run stops after the last epoch that fits, or within an epoch that takes longer.
     The layers and the fine-tuning of a DBN share the limit.
     To continue a run that reached the limit, resume it with a larger value or inf."""
     track: Annotated[Literal["wandb", "mlflow"] | None, tyro.conf.arg(metavar="{wandb,mlflow}")] = option(
@@ -385,7 +385,7 @@ class RunOptions:
     At the end, compare the speed with the processor's peak, even for a single worker."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    6 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
+    7 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
 
     def __post_init__(self) -> None:
         if self.rules == 2:  # A run stores the version itself, which later releases need not guess.

@@ -1,0 +1,172 @@
+"""The files of token ids that a run's data name, and advice for a run that has such data but no language model."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, FORMATS, format_suffix
+from anabranch.data.formats.json_text import JSON_SUFFIXES
+from anabranch.data.formats.plain_text import (
+    Tokenizer,
+    find_text_file,
+    looks_like_prose,
+)
+from anabranch.data.formats.token_files import (
+    RAW_SUFFIXES,
+    TOKEN_SUFFIXES,
+    TokenFile,
+    check_token_array,
+    inspect_token_files,
+    states_its_type,
+)
+from anabranch.data.formats.token_folders import TokenFolder, check_has_training_files, sort_token_folder
+from anabranch.data.formats.token_samples import holds_text
+from anabranch.data.lazy.samples import array_of
+from anabranch.data.legacy.token_folders import ARRAY_SUFFIXES, sort_by_file_names
+from anabranch.data.preparation import TextReading
+from anabranch.data.tables.text import open_decompressed
+from anabranch.data.tensors import Array
+from anabranch.errors import DataError, UsageError, flag
+from anabranch.models.transformer import BYTES
+from anabranch.training.config.schema import Config
+from anabranch.training.language import get_vocabulary
+from anabranch.utils.notices import notice
+
+
+def find_token_ids(
+    source: object, name: str, config: Config, tokenizer: Tokenizer, reading: TextReading
+) -> Sequence[TokenFile | Array]:
+    """Return the files or the array of token ids in `source`, or nothing if it is to be read as text."""
+    if isinstance(source, np.ndarray | torch.Tensor):
+        array = array_of(source)
+        check_token_array(name, array.dtype, array.shape)
+        return [array.reshape(-1) if 1 in array.shape else array]
+    if isinstance(source, list):
+        return _inspect(source, config)
+    if path := as_folder(source):
+        folder = _sort_folder(path, config)
+        if not (folder.held_out or folder.training):
+            check_has_training_files(folder)
+        folder.report_ignored()
+        if folder.held_out and folder.training:
+            notice(f"Reading only {folder.list_names(folder.held_out)} in {path}. The other files are for training.")
+        return _inspect(folder.held_out or folder.training, config)
+    path = find_text_file(name)
+    if not _may_hold_ids(path, config, reading):
+        return []
+    suffix = format_suffix(path)
+    if path.suffix.lower() != suffix:
+        raise UsageError(f"{name} is compressed, but token ids are memory-mapped. Decompress it first.")
+    if suffix in RAW_SUFFIXES and not config.data.token_dtype:
+        if tokenizer.unit != "byte" and holds_text(path):
+            notice(f"{name} is read as text, which a sample of it is. If it holds ids, set {flag('token_dtype')}.")
+            return []
+        if config.model.description.kind == "gpt" and config.run.behavior.checked_token_files:
+            return _inspect_for_gpt(path, config)
+    return _inspect([path], config)
+
+
+def _may_hold_ids(path: Path, config: Config, reading: TextReading) -> bool:
+    suffix = format_suffix(path)
+    if suffix == ".bin" or (suffix == ".ds" and config.run.behavior.checked_token_files):
+        return reading.token_files
+    if not config.run.behavior.checked_token_files:
+        return suffix in ARRAY_SUFFIXES
+    if suffix in TOKEN_SUFFIXES:
+        return True
+    is_named_as_text = suffix in (".txt", *JSON_SUFFIXES) or path.suffix.lower() in COMPRESSION_SUFFIXES
+    return bool(config.data.token_dtype) and not is_named_as_text and not holds_text(path)
+
+
+def _inspect(paths: Sequence[Path], config: Config) -> list[TokenFile]:
+    vocabulary, checks_all = get_vocabulary(config.model.description), config.run.behavior.checked_token_files
+    return inspect_token_files(paths, config.data.token_dtype, vocabulary, checks_all=checks_all)
+
+
+def _inspect_for_gpt(path: Path, config: Config) -> list[TokenFile]:
+    """Return the layout of a file of ids for `gpt`, or nothing if it holds something else and is read as bytes."""
+    if states_its_type(path):
+        return _inspect([path], config)
+    try:
+        files = _inspect([path], config)
+    except DataError as error:
+        notice(f"{path} is read as bytes, as it is. {error.marked}")
+        return []
+    sample = files[0].sample()
+    if ((sample >= 0) & (sample < BYTES)).all():
+        return files
+    notice(
+        f"{path} is read as bytes, because it does not hold ids below {BYTES}. For token ids, use a model with their "
+        f"vocabulary, such as {flag('model', 'transformer:layers=4,hidden=128,vocabulary=50257')}."
+    )
+    return []
+
+
+def _sort_folder(path: Path, config: Config, test: object = None) -> TokenFolder:
+    if not config.run.behavior.checked_token_files:
+        return sort_by_file_names(path)
+    return sort_token_folder(path, Path(test).expanduser() if isinstance(test, str | os.PathLike) else None)
+
+
+def sort_training_folder(path: Path, test: object, config: Config) -> TokenFolder:
+    """Return the roles of the files in the folder `path`, and report those that the run does not use."""
+    folder = _sort_folder(path, config, test)
+    check_has_training_files(folder)
+    folder.report_ignored()
+    if test is None:
+        return folder
+    if folder.held_out and as_folder(test) != path:
+        notice(f"Ignoring {folder.list_names(folder.held_out)} in {path}, because there are other test data.")
+    return replace(folder, held_out=[])
+
+
+def describe_roles(folder: TokenFolder, test_name: str, config: Config) -> list[str]:
+    """Return one line about the files that are trained on, and one about the test set."""
+    is_each = config.run.behavior.checked_token_files and len(folder.training) > 1
+    held_out = test_name or ("the end of each training file" if is_each else "the end of the training data")
+    return [f"trained on: {folder.list_names(folder.training)}", f"held out: {held_out}"]
+
+
+def as_folder(source: object) -> Path | None:
+    """Return `source` as a path if it names a folder."""
+    if isinstance(source, str | os.PathLike) and os.path.isdir(path := os.path.expanduser(source)):  # noqa: PTH111, PTH112 - these never raise
+        return Path(path)
+    return None
+
+
+@contextmanager
+def suggesting_language_model(config: Config, data: object) -> Iterator[None]:
+    """Add advice to the error of a built-in model that cannot read `data`, if that looks like text or token ids."""
+    try:
+        yield
+    except (DataError, UsageError) as error:
+        has_labels = config.data.target is not None or config.data.labels is not None
+        if has_labels or not config.model.description.is_built_in or not isinstance(data, str | os.PathLike):
+            raise
+        if not (content := _guess_language_data(Path(data))):
+            raise
+        model = flag("model", "gpt") if content == "text" else flag("model", "125M")
+        raise type(error)(
+            f"{data} seems to hold {content}, which needs a language model. Pass one, such as {model}. If it is a "
+            f"table or images: {error.marked}"
+        ) from error.__cause__
+
+
+def _guess_language_data(path: Path) -> str:
+    """Return "text" or "token ids" if the file or folder seems to hold that, and otherwise ""."""
+    with suppress(OSError, DataError, UsageError):
+        if path.is_dir():
+            return "token ids" if any(each.suffix.lower() in RAW_SUFFIXES for each in path.iterdir()) else ""
+        suffix = format_suffix(path)
+        if not path.is_file() or suffix in FORMATS.keys() - {".txt"}:
+            return ""
+        if suffix in RAW_SUFFIXES:
+            return "token ids"
+        with open_decompressed(path) as file:
+            return "text" if looks_like_prose(file.read(1 << 16)) else ""
+    return ""
