@@ -5,7 +5,7 @@ import math
 from importlib.metadata import distributions
 
 import pytest
-from markdown_pages import read
+from markdown_pages import blocks, read
 from packaging.specifiers import SpecifierSet
 from running import Ran
 from shown_output import assert_shown, pair_outputs
@@ -15,28 +15,44 @@ PAGE = "README.md"
 pytestmark = pytest.mark.core
 
 
-def test_readme_is_short_and_begins_with_the_install_and_test_commands() -> None:
+def test_readme_is_short_and_begins_with_a_loop_and_the_install_and_test_commands() -> None:
     lines = read(PAGE).splitlines()
     assert len(lines) < 100
-    assert "pip install -c constraints.txt . && anabranch train" in lines[:15]
-    assert 'pip install -c constraints.txt -e ".[test]" && pytest -n 2 --dist loadfile' in lines[:15]
+    loop, commands = blocks(PAGE)[:2]
+    assert lines.index("```python") < 10
+    assert len(loop.text.splitlines()) == 10
+    assert commands.text.splitlines() == [
+        "pip install -c constraints.txt . && anabranch train",
+        'pip install -c constraints.txt -e ".[test]" && pytest -n 2 --dist loadfile',
+    ]
+
+
+def test_loop_learns(ran: Ran) -> None:
+    (loop,) = ran.python_results()
+    assert (loop.names["model"].weight - 1).abs().max() < 0.1
 
 
 def test_first_command_prints_the_test_error_and_creates_a_run_directory(ran: Ran) -> None:
-    (result,) = ran.command_results("anabranch", "train")
+    result, _ = ran.command_results("anabranch", "train")
     assert "test error" in result.output
     assert list(ran.folder.glob("runs/*/model.safetensors"))
 
 
+def test_dbn_trains_on_two_mpi_ranks(ran: Ran) -> None:
+    (path,) = ran.folder.glob("runs/mnist-*/summary.json")
+    summary = json.loads(path.read_text())
+    assert (summary["world"], summary["workers"]) == ("mpi", 2)
+
+
 def test_readme_shows_the_real_output(ran: Ran) -> None:
     pairs = pair_outputs(PAGE, ran)
-    assert len(pairs) == 3
+    assert len(pairs) == 2
     for shown, output in pairs:
         assert_shown(shown, output, exact="Budget:" in output)  # a plan trains nothing
 
 
 def test_commands_of_the_plan_train_one_model_on_two_sites(ran: Ran) -> None:
-    first, second = (ran.folder / f"runs/diloco-every-10-site-{site}" for site in range(2))
+    first, second = (ran.folder / f"runs/diloco-every-10-outer-momentum-0-5-site-{site}" for site in range(2))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
     assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)
 
