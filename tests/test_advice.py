@@ -189,4 +189,4 @@ def test_spread_takes_join_as_another_name_of_store():
 def test_plan_mentions_missing_data_and_names_its_own_arguments():
     with pytest.warns(Notice, match=r"no-such\.bin does not exist"):
         plan = anabranch.plan("1B", "h100", gpus=8, steps=10, strategies=["diloco"], curves=False, data="no-such.bin")
-    assert "pass its folder as comparison" in " ".join(plan.notes)
+    assert "in Python, comparison=" in " ".join(plan.notes)

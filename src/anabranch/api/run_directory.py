@@ -32,10 +32,10 @@ def inherit_stored_settings(config: Config) -> Config:
     """
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
-    stored, own = directory.read_config(), {"processes", "max_seconds"}
+    stored, excluded = directory.read_config(), {"processes", "max_seconds"}
     if stored.parallel.strategy != SHORT_RUN_STRATEGY:  # The default never stands for another one.
-        own.add("strategy")
-    names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in own]
+        excluded.add("strategy")
+    names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in excluded]
     config = inherit_settings(config, stored, names)
     return config.with_options(steps="plain", strategy=str(config.parallel.strategy))
 

@@ -55,11 +55,11 @@ class Spans:
         least = [min(1, each) for each in spare]
         if sum(least) > count:
             least = [0] * len(spare)
-        bounds = [0, *accumulate(each - one for each, one in zip(spare, least, strict=True))]
+        bounds = [0, *accumulate(each - minimum for each, minimum in zip(spare, least, strict=True))]
         shared = min(count - sum(least), bounds[-1])
         shares = [stop - first for first, stop in pairwise(bound * shared // max(1, bounds[-1]) for bound in bounds)]
         return self._split(
-            [len(span) - one - share for span, one, share in zip(self.ranges, least, shares, strict=True)]
+            [len(span) - minimum - share for span, minimum, share in zip(self.ranges, least, shares, strict=True)]
         )
 
     def _split(self, kept: Sequence[int]) -> tuple["Spans", "Spans"]:

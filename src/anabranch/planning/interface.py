@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.comm.membership.board import Coordinator
 from anabranch.data import SOURCES
-from anabranch.errors import UsageError, flag, spell_options, using_python_option_names
+from anabranch.errors import UsageError, flag, using_python_option_names
 from anabranch.planning.candidates import SEARCHED, list_compared, parse_strategies
 from anabranch.planning.commands import Job, name_model
 from anabranch.planning.figures import rank_row
@@ -184,7 +184,8 @@ def plan(
         notes.append(f"{hardware.name} has no link between sites, so its defaults are those of h100-sites.")
     if topology.workers > 1 and any(len(group) > 1 for group in groups):
         notes.append(
-            f"A row with --every has the best period that was tried. To see others, list them in {flag('strategies')}."
+            "A row with --every has the best period that was tried. To see others, list them in --strategies. In "
+            "Python, that argument is strategies=."
         )
     notes += describe_assumptions(topology, has_half_gradients=is_half)
     return Plan(
@@ -207,7 +208,7 @@ def plan(
         latency=topology.link.latency,
         device_memory=device.memory if device else None,
         rows=rows,
-        notes=tuple(map(spell_options, notes)),
+        notes=tuple(notes),
     )
 
 

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 
 from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS
-from anabranch.errors import flag
 from anabranch.planning.candidates import SGD
 from anabranch.planning.commands import COORDINATOR, DATA, MODEL, Job
 from anabranch.planning.topology import Topology
@@ -119,10 +118,10 @@ def describe_placeholders(job: Job) -> Iterator[str]:
     """Yield what the user must fill in before the commands run."""
     missing = []
     if job.data is None:
-        missing.append(f"{DATA} ({flag('data')})")
+        missing.append(f"{DATA} (--data, or data= in Python)")
     if job.model == MODEL:
         missing.append(MODEL)
     if job.coordinator is None and job.has_sites:
-        missing.append(f"{COORDINATOR} ({flag('coordinator')})")
+        missing.append(f"{COORDINATOR} (--coordinator, or coordinator=)")
     if missing:
         yield f"The commands have placeholders for you to fill in: {', '.join(missing)}."

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from anabranch.errors import AnabranchError, UsageError, flag
+from anabranch.errors import AnabranchError, UsageError
 from anabranch.planning.candidates import check_plannable, create_strategy, match_compared
 from anabranch.planning.commands import Job
 from anabranch.planning.figures import MARGIN, PlanRow, rank_row
@@ -84,7 +84,7 @@ class Planner:
         if self.profile.sequence_length and (warning := describe_large_batch(tokens, tokens * job.steps)):
             yield warning
         for gap, names in _group(outcomes, "loss_gap").items():
-            remedy = f"Measure the steps to equal loss with `compare`, and pass its folder as {flag('comparison')}."
+            remedy = "Measure the steps to equal loss with `compare`, and pass --comparison (in Python, comparison=)."
             yield f"The loss of {names} is not predicted, because {gap}. {remedy * (not self.measured)}".rstrip()
         if any(outcome.row.loss_penalty for outcome in outcomes):
             yield (
@@ -102,7 +102,7 @@ class Planner:
             endings = "; ".join(f"{names} ended at {score}" for score, names in scores.items())
             yield (
                 f"On {self.measured.model or 'the compared model'}, {endings}. A short run does not tell the loss "
-                f"penalty of this job. Plan without {flag('comparison')} for that of published runs."
+                "penalty of this job. Plan without --comparison for that of published runs."
             )
         for outcome in outcomes:
             if outcome.simulator:

@@ -146,10 +146,10 @@ def _confirm_dtype(dtype: TokenDtype, guesses: Guesses) -> tuple[str, str]:
 
 def _choose_dtype(guesses: Guesses, vocabulary: int) -> tuple[str, str]:
     if len(groups := _group_by_dtype(guesses)) > 1:
-        (usual, usual_paths), *others = groups
+        (most_common, its_paths), *others = groups
         exceptions = ", and ".join(f"{_list_paths(paths)} like {name}" for name, paths in others)
         raise DataError(
-            f"{usual_paths[0]} looks like {usual}, but {exceptions}. Give all files one type, or set it with "
+            f"{its_paths[0]} looks like {most_common}, but {exceptions}. Give all files one type, or set it with "
             f"{flag('token_dtype')}."
         )
     name, reason = next(iter(guesses.values()), (_get_usual_dtype(vocabulary), "the usual type for this vocabulary"))
