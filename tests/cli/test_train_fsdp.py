@@ -14,6 +14,7 @@ from cli_helpers import read_step_log
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
+from anabranch.training.checkpoint import TIME_LIMIT
 from anabranch.training.run_directory import list_checkpoints
 
 pytestmark = pytest.mark.processes
@@ -60,6 +61,18 @@ def test_sharded_run_equals_the_unsharded_one(backend, folder, tmp_path):
         x.nbytes for file in files for x in load_file(file).values() if x.numel() > 8 and x.is_floating_point()
     )
     assert stored <= (3 * 2 + 3) * read_weights(tmp_path).nbytes
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("layout", [["--workers", "2"], FSDP], ids=["workers", "shards"])
+def test_time_limit_stops_all_processes_within_an_epoch(layout, folder, tmp_path):
+    np.save(tmp_path / "long.npy", np.tile(np.load(folder / "tokens.npy"), 100))
+    command = ["train", str(tmp_path / "long.npy"), "--model", MODEL, "--batch-size", "2", "--test-fraction", "0.0001"]
+    assert main([*command, *layout, "--backend", "torch", "--max-seconds", "0", "--out", str(tmp_path / "run")]) == 0
+    task = json.loads((tmp_path / "run/summary.json").read_text())["tasks"][0]
+    assert task[TIME_LIMIT]
+    assert 0 < task["examples"] < len(np.load(tmp_path / "long.npy")) // 64 // 2
+    assert list_checkpoints(tmp_path / "run/checkpoints")
 
 
 @pytest.mark.parametrize("strategy", [["demo"], ["allreduce", "--compress", "powersgd"]])

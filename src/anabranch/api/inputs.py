@@ -42,6 +42,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescripti
 from anabranch.training.config.schema import Config
 from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.input_types import InputTrace, make_id_finder
+from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
@@ -56,7 +57,6 @@ from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.text_data import check_text_inputs, load_text_data
-from anabranch.training.token_sources import suggesting_language_model
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 

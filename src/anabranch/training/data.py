@@ -32,10 +32,10 @@ from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.input_types import make_id_finder
+from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.text_data import load_text_data
-from anabranch.training.token_sources import suggesting_language_model
 from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
 from anabranch.utils.status import logger
 

@@ -103,10 +103,12 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
     counts = f"{len(train):,} training{f', {len(validation):,} validation' if validation else ''}"
     left_out, unit = sum(file.left_out for file in files), files[0].unit
     start = train.corpus.start if isinstance(train, TokenWindows) else reading.start_tokens
+    # A folder's test files have the type of its training files, and `roles` names them.
+    described = [] if isinstance(test, list) else [file for file in files[1:] if file.source]
     says = (
         f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
-        + "".join(f"; test text from {file.name}" for file in files[1:] if file.source)
+        + "".join(f"; test text from {file.name}" for file in described)
         + (f"; {'' if has_ids else 'the last '}{left_out:,} {unit}{'s' * (left_out > 1)} left out" if left_out else "")
     )
     held_out, validation = _sample_for_evaluation(held_out), validation and _sample_for_evaluation(validation)

@@ -1,21 +1,16 @@
-"""The files of token ids that a run's data name, and advice for a run that has such data but no language model."""
+"""The files of token ids that a run's data name."""
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, FORMATS, format_suffix
+from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, format_suffix
 from anabranch.data.formats.json_text import JSON_SUFFIXES
-from anabranch.data.formats.plain_text import (
-    Tokenizer,
-    find_text_file,
-    looks_like_prose,
-)
+from anabranch.data.formats.plain_text import Tokenizer, find_text_file
 from anabranch.data.formats.token_files import (
     RAW_SUFFIXES,
     TOKEN_SUFFIXES,
@@ -29,7 +24,6 @@ from anabranch.data.formats.token_samples import holds_text
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.token_folders import ARRAY_SUFFIXES, sort_by_file_names
 from anabranch.data.preparation import TextReading
-from anabranch.data.tables.text import open_decompressed
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.models.transformer import BYTES
@@ -137,36 +131,3 @@ def as_folder(source: object) -> Path | None:
     if isinstance(source, str | os.PathLike) and os.path.isdir(path := os.path.expanduser(source)):  # noqa: PTH111, PTH112 - these never raise
         return Path(path)
     return None
-
-
-@contextmanager
-def suggesting_language_model(config: Config, data: object) -> Iterator[None]:
-    """Add advice to the error of a built-in model that cannot read `data`, if that looks like text or token ids."""
-    try:
-        yield
-    except (DataError, UsageError) as error:
-        has_labels = config.data.target is not None or config.data.labels is not None
-        if has_labels or not config.model.description.is_built_in or not isinstance(data, str | os.PathLike):
-            raise
-        if not (content := _guess_language_data(Path(data))):
-            raise
-        model = flag("model", "gpt") if content == "text" else flag("model", "125M")
-        raise type(error)(
-            f"{data} seems to hold {content}, which needs a language model. Pass one, such as {model}. If it is a "
-            f"table or images: {error.marked}"
-        ) from error.__cause__
-
-
-def _guess_language_data(path: Path) -> str:
-    """Return "text" or "token ids" if the file or folder seems to hold that, and otherwise ""."""
-    with suppress(OSError, DataError, UsageError):
-        if path.is_dir():
-            return "token ids" if any(each.suffix.lower() in RAW_SUFFIXES for each in path.iterdir()) else ""
-        suffix = format_suffix(path)
-        if not path.is_file() or suffix in FORMATS.keys() - {".txt"}:
-            return ""
-        if suffix in RAW_SUFFIXES:
-            return "token ids"
-        with open_decompressed(path) as file:
-            return "text" if looks_like_prose(file.read(1 << 16)) else ""
-    return ""

@@ -1,10 +1,12 @@
-"""Advice for arguments that a public function does not have, and keyword arguments that a caller may repeat."""
+"""Advice for arguments that a public function does not have."""
 
 import difflib
 import inspect
-from collections.abc import Callable, Collection, Iterator, KeysView, Mapping
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, TypeVar
+
+from anabranch.utils.overridable import drop_overridden
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -24,58 +26,6 @@ _SYNONYMS = {
 """Our names for the arguments of other libraries that are spelled too differently to be found as typos."""
 
 
-class _WeakKeyword(str):
-    """The name of a keyword argument that yields to one of the same name.
-
-    Python rejects `f(x=1, **{"x": 2})` before it calls `f`. It finds the repetition by its hash, so this has another.
-    """
-
-    __slots__ = ()
-
-    def __hash__(self) -> int:
-        return ~super().__hash__()
-
-
-class RepeatableKeywords(dict[str, Any]):
-    """Keyword arguments, of which the caller may also pass those named in `repeatable`. The caller's value then wins.
-
-    That holds for the functions that have `suggesting_keywords`.
-    """
-
-    def __init__(self, arguments: Mapping[str, Any], repeatable: Collection[str]) -> None:
-        super().__init__(arguments.items())
-        self._repeatable = repeatable
-
-    def keys(self) -> Any:
-        """Return the names as `**` reads them."""
-        return _WeakKeys(self)
-
-    def __iter__(self) -> Iterator[str]:  # Unless this is overridden, `**` does not call `keys`.
-        return super().__iter__()
-
-    def __getitem__(self, name: str) -> Any:
-        return super().__getitem__(str(name))
-
-    def copy(self) -> "RepeatableKeywords":
-        """Return a shallow copy."""
-        return RepeatableKeywords(self, self._repeatable)
-
-    def __or__(self, other: Any) -> Any:
-        return RepeatableKeywords(dict(self.items()) | other, self._repeatable)
-
-
-class _WeakKeys(KeysView[str]):
-    _mapping: RepeatableKeywords
-
-    def __iter__(self) -> Iterator[str]:
-        return (_WeakKeyword(name) if name in self._mapping._repeatable else name for name in self._mapping)
-
-
-def _merge_keywords(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    weak = {str(name): value for name, value in arguments.items() if isinstance(name, _WeakKeyword)}
-    return weak | {name: value for name, value in arguments.items() if not isinstance(name, _WeakKeyword)}
-
-
 def suggesting_keywords(advise: Callable[[str, Mapping[str, Any]], str | None] | None = None) -> Callable[[F], F]:
     """Return a decorator that adds a remedy to the `TypeError` for an unknown keyword argument.
 
@@ -88,7 +38,7 @@ def suggesting_keywords(advise: Callable[[str, Mapping[str, Any]], str | None] |
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            kwargs = _merge_keywords(kwargs)
+            kwargs = drop_overridden(kwargs)
             if len(args) > len(positional) and positional[-1] == "data":
                 raise TypeError(
                     f"{function.__name__}() takes {len(positional)} positional arguments, but got {len(args)}. Pass "

@@ -192,7 +192,7 @@ def test_settings_that_release_0_2_left_out_may_be_repeated_or_replaced():
     )
     arguments = result.fit_arguments("allreduce")
     assert shared.items() <= arguments.items()
-    assert "dtype" in arguments.keys()  # noqa: SIM118 - the view is under test
+    assert dict(arguments)["dtype"] == "float64"
 
     def train(**options):
         return next(anabranch.fit("mlp", "digits", epochs=1, progress=False, **options).model.parameters())

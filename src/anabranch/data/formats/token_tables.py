@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.tables.text import translate_read_errors
+from anabranch.data.formats.arrow_files import ARROW_MAGIC, PARQUET_MAGIC, open_arrow_file
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, StorageError, UsageError
 from anabranch.utils.formatting import format_name_list
@@ -113,31 +113,21 @@ def _flatten(path: Path, batch: Any, name: str) -> Array:
 @contextmanager
 def _open_table(path: Path) -> Iterator[tuple[Any, Iterator[Any]]]:
     """Yield the schema of a Parquet or Arrow file, and a lazy iterator over small batches of its rows."""
-    try:
+    with open_arrow_file(path) as (file, magic):
         import pyarrow
         from pyarrow import ipc, parquet
-    except ImportError as error:
-        raise UsageError(
-            f"Reading {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
-        ) from error
-    with translate_read_errors(path), path.open("rb") as file:
-        magic = file.read(6)
-        file.seek(0)
-        try:
-            if magic.startswith(b"PAR1"):
-                reader = parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
-                yield reader.schema_arrow, _iter_parquet_batches(reader)
-                return
-            with pyarrow.memory_map(str(path)) as mapped:
-                if magic == b"ARROW1":
-                    reader = ipc.open_file(mapped)
-                    batches = map(reader.get_batch, range(reader.num_record_batches))
-                else:  # The library datasets writes Arrow's streaming format.
-                    reader = batches = ipc.open_stream(mapped)
-                yield reader.schema, (piece for batch in batches for piece in _slice_batch(batch))
-        except (pyarrow.ArrowInvalid, pyarrow.ArrowNotImplementedError) as error:
-            reason = str(error).strip().splitlines()[0].rstrip(".")
-            raise DataError(f"{path} is corrupt ({reason}). Save or download it again.") from error
+
+        if magic.startswith(PARQUET_MAGIC):
+            reader = parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+            yield reader.schema_arrow, _iter_parquet_batches(reader)
+            return
+        with pyarrow.memory_map(str(path)) as mapped:
+            if magic == ARROW_MAGIC:
+                reader = ipc.open_file(mapped)
+                batches = map(reader.get_batch, range(reader.num_record_batches))
+            else:  # The library datasets writes Arrow's streaming format.
+                reader = batches = ipc.open_stream(mapped)
+            yield reader.schema, (piece for batch in batches for piece in _slice_batch(batch))
 
 
 def _iter_parquet_batches(reader: Any) -> Iterator[Any]:

@@ -10,12 +10,13 @@ from typing import Any
 import pandas as pd
 
 from anabranch.data.config import CURRENT, Behavior
+from anabranch.data.formats.arrow_files import PARQUET_MAGIC, open_arrow_file
 from anabranch.data.formats.content import Content, Schema, default_schema
 from anabranch.data.tables.extraction import extract_content, extract_with_sidecar
 from anabranch.data.tables.table import Table, downcast_frame, table_from_frame
 from anabranch.data.tables.text import translate_read_errors
 from anabranch.data.tensors import Origin
-from anabranch.errors import DataError, UsageError
+from anabranch.errors import DataError
 
 _CHUNK_CELLS = 1 << 20
 
@@ -74,26 +75,18 @@ def _iter_tables(
 
 
 def _iter_arrow_tables(path: Path, *, chunked: bool) -> Iterator[Any]:
-    try:
+    with open_arrow_file(path) as (file, magic):
         import pyarrow
         from pyarrow import feather, parquet
-    except ImportError as error:
-        raise UsageError(
-            f"Reading {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
-        ) from error
-    with translate_read_errors(path), path.open("rb") as file:
-        is_parquet = file.read(4) == b"PAR1"
-        file.seek(0)
-        try:
-            if is_parquet and chunked:
-                reader = parquet.ParquetFile(file)
-                for batch in reader.iter_batches(max(1, _CHUNK_CELLS // max(1, len(reader.schema_arrow)))):
-                    yield pyarrow.Table.from_batches([batch])
-            else:
-                yield parquet.read_table(file) if is_parquet else feather.read_table(file)
-        except (pyarrow.ArrowInvalid, pyarrow.ArrowNotImplementedError, OSError) as error:
-            reason = str(error).strip().splitlines()[0].rstrip(".")
-            raise DataError(f"{path} is corrupt ({reason}). Save or download it again.") from error
+
+        if not magic.startswith(PARQUET_MAGIC):
+            yield feather.read_table(file)
+        elif chunked:
+            reader = parquet.ParquetFile(file)
+            for batch in reader.iter_batches(max(1, _CHUNK_CELLS // max(1, len(reader.schema_arrow)))):
+                yield pyarrow.Table.from_batches([batch])
+        else:
+            yield parquet.read_table(file)
 
 
 def _from_arrow(path: Path, arrow_table: Any, first: int, *, typed: bool) -> Table:

@@ -18,8 +18,8 @@ from anabranch.strategies.parser import list_strategy_options
 from anabranch.training.config.schema import Config
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
-from anabranch.utils.keywords import RepeatableKeywords
 from anabranch.utils.option_names import to_stored_name
+from anabranch.utils.overridable import OverridableKeyword
 
 
 @dataclass(frozen=True)
@@ -99,8 +99,10 @@ class Comparison:
         name = self.ranking[0].strategy if strategy is None else strategy
         if name not in self.arguments:
             raise unknown_name("strategy", name, self.arguments)
-        arguments = self.arguments[name]
-        return RepeatableKeywords(arguments, {key for key, value in arguments.items() if _may_be_repeated(key, value)})
+        return {
+            OverridableKeyword(key) if _may_be_repeated(key, value) else key: value
+            for key, value in self.arguments[name].items()
+        }
 
     def __repr__(self) -> str:
         location = [f"Results are in {self.folder}"] if self.folder else []
