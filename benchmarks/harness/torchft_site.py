@@ -38,8 +38,14 @@ def join_torchft(
     name: str,
     min_replicas: int,
     timeout: timedelta = TIMEOUT,
+    *,
+    outer: tuple[float, float] = (0.7, 0.9),
+    delay: int = 0,
 ) -> Iterator[object]:
-    """Train as the site `name` of the job at the address `lighthouse`, and yield torchft's manager."""
+    """Train as the site `name` of the job at the address `lighthouse`, and yield torchft's manager.
+
+    `outer` is the outer learning rate and momentum. With a `delay`, the transfer overlaps that many steps.
+    """
     from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
 
@@ -60,9 +66,10 @@ def join_torchft(
         replica_id=name,
         hostname=socket.gethostname(),
     )
-    outer = torch.optim.SGD(model.parameters(), 0.7, momentum=0.9, nesterov=True)
+    sgd = torch.optim.SGD(model.parameters(), *outer, nesterov=True)
+    overlap = {"fragment_sync_delay": delay, "fragment_update_alpha": 0.5 if delay else 0.0}
     try:
-        with DiLoCo(manager, [model], optimizer, outer, every, pin_memory=False, use_bucketization=True):
+        with DiLoCo(manager, [model], optimizer, sgd, every, pin_memory=False, use_bucketization=True, **overlap):
             yield manager
     finally:
         manager.shutdown(wait=False)

@@ -75,6 +75,21 @@ def test_time_limit_stops_all_processes_within_an_epoch(layout, folder, tmp_path
     assert list_checkpoints(tmp_path / "run/checkpoints")
 
 
+@pytest.mark.usefixtures("warm_python")
+def test_sharded_muon_resumes_on_other_numbers_of_processes(folder, tmp_path):
+    """Three processes divide no matrix evenly, and leave one of them without work in the last turn."""
+    model = "transformer:layers=2,hidden=16,heads=2,gated,qk_norm,vocabulary=256,sequence_length=16"
+    command = ["train", str(folder / "tokens.npy"), "--model", model, "--optimizer", "muon", "--dtype", "float64"]
+    command += ["--epochs", "3", "--subsample", "0.01", "--test-fraction", "0.002", "--batch-size", "12"]
+    whole, run = tmp_path / "whole", tmp_path / "run"
+    assert main([*command, "--out", str(whole)]) == 0
+    shards = ["--parallelism", "fsdp", "--backend", "torch", "--model-parallel"]
+    assert main([*command, *shards, "3", "--max-seconds", "0", "--out", str(run)]) == 0
+    assert json.loads((run / "summary.json").read_text())["tasks"][0][TIME_LIMIT]
+    assert main(["train", "--resume", str(run), "--model-parallel", "2", "--max-seconds", "inf"]) == 0
+    torch.testing.assert_close(read_weights(run), read_weights(whole), rtol=1e-7, atol=1e-9)
+
+
 @pytest.mark.parametrize("strategy", [["demo"], ["allreduce", "--compress", "powersgd"]])
 def test_simulated_backend_refuses_what_real_processes_would(strategy, folder, tmp_path, capsys):
     command = ["train", str(folder / "tokens.npy"), "--model", MODEL, "--workers", "2", "--max-steps", "2", *FSDP]

@@ -18,6 +18,8 @@ SIZES = [
     "heads=3,gated",
     "heads=6,kv_heads=1,head_size=10,gated,tied_embeddings=false,fused_attention=false",
 ]
+NORMALIZED = ["heads=4,kv_heads=2,qk_norm=true", "heads=3,gated,qk_norm,tied_embeddings=false"]
+FAMILIES = {(False, False): "arcee", (True, False): "llama", (False, True): "apertus", (True, True): "qwen3"}
 TOKENS = torch.randint(50, (3, 12), generator=torch.Generator().manual_seed(0))
 
 
@@ -26,7 +28,9 @@ def build(name, **options):
     return build_language_model(ModelDescription.parse(name), **options)
 
 
-@pytest.mark.parametrize("name", ["1M", "125m", "1.3e9", "7B", *(SMALL + x for x in (*SIZES, "heads=5,head_size=3"))])
+@pytest.mark.parametrize(
+    "name", ["1M", "125m", "1.3e9", "7B", *(SMALL + x for x in (*SIZES, *NORMALIZED, "heads=5,head_size=3"))]
+)
 def test_model_has_the_parameters_that_the_plan_prices(name):
     model, description = build(name, on_meta=True), ModelDescription.parse(name)
     planned = [shape for layer in profile_model(name).layers for shape in layer.shapes]
@@ -37,7 +41,7 @@ def test_model_has_the_parameters_that_the_plan_prices(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sizes", SIZES)
+@pytest.mark.parametrize("sizes", SIZES + NORMALIZED)
 def test_transformers_loads_the_export_and_computes_the_same(tmp_path, sizes):
     transformers, ours = pytest.importorskip("transformers"), build(SMALL + sizes)
     for parameter in ours.parameters():  # Attention is almost uniform at the start, which would hide wrong positions.
@@ -45,13 +49,17 @@ def test_transformers_loads_the_export_and_computes_the_same(tmp_path, sizes):
     save_transformer(ours, tmp_path)
     theirs, report = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, output_loading_info=True)
     assert not any(report.values())
-    assert theirs.config.model_type == ("llama" if "gated" in sizes else "arcee")
+    assert theirs.config.model_type == FAMILIES[ours.shape.gated, ours.shape.qk_norm]
     outputs = [model(TOKENS, labels=TOKENS) for model in (ours, theirs)]
     for key in ("logits", "loss"):
         torch.testing.assert_close(outputs[0][key], outputs[1][key], rtol=1e-4, atol=1e-5)
     for output in outputs:
         output["loss"].backward()
-    gradients = ({name: x.grad for name, x in model.named_parameters()} for model in (ours, theirs))
+    renamed = {"attention_layernorm": "input_layernorm", "feedforward_layernorm": "post_attention_layernorm"}
+    gradients = (
+        {".".join(renamed.get(part, part) for part in name.split(".")): x.grad for name, x in model.named_parameters()}
+        for model in (ours, theirs)
+    )
     torch.testing.assert_close(*gradients, rtol=1e-4, atol=1e-5)
 
 
@@ -65,7 +73,7 @@ def test_a_model_on_the_meta_device_draws_the_weights_of_a_real_one():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sizes", [SIZES[1], SIZES[-1], "heads=5,head_size=3", "heads=24"])
+@pytest.mark.parametrize("sizes", [SIZES[1], SIZES[-1], NORMALIZED[0], "heads=5,head_size=3", "heads=24"])
 def test_precisions_agree_and_later_tokens_have_no_effect(sizes):
     model = build(SMALL + sizes)
     with torch.autocast("cpu", torch.bfloat16):

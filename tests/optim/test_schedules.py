@@ -99,3 +99,24 @@ def test_state_that_needs_a_pickle_is_reported():
         tensors = encode_state({"helper": object()})
     with pytest.raises(CheckpointError, match="could not store"):
         decode_state(tensors)
+
+
+@pytest.mark.slow
+def test_wsd_schedule_equals_that_of_transformers() -> None:
+    transformers = pytest.importorskip("transformers")
+    ours = Rule(schedule="wsd", steps=24, warm_up_steps=4).build(torch.zeros(1))
+    optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
+    theirs = transformers.get_wsd_schedule(optimizer, 4, 4, num_training_steps=24, decay_type="linear")
+    for _ in range(26):
+        assert ours.learning_rate == pytest.approx(theirs.get_last_lr()[0])
+        ours.step(torch.zeros(1))
+        optimizer.step()
+        theirs.step()
+
+
+def test_wsd_schedule_in_epochs_decays_in_the_last_fifth() -> None:
+    optimizer, rates = Rule(learning_rate=1, schedule="wsd", epochs=20).build(torch.zeros(1)), []
+    for epoch in range(22):
+        optimizer.advance(epoch)
+        rates.append(optimizer.learning_rate)
+    assert rates == pytest.approx([1] * 17 + [0.75, 0.5, 0.25, 0, 0])

@@ -107,6 +107,7 @@ def fit(
     parallelism: Literal["tensor", "pipeline", "hybrid", "fsdp"] | None = None,
     microbatches: int = 1,
     recompute: bool = False,
+    compile: bool = False,
     patience: int | None = None,
     keep: KeepPolicy = "last",
     validation_fraction: float | None = None,
@@ -236,8 +237,9 @@ def fit(
             are those that ending training there would give. Evaluation does not affect training.
         batch_size: Minibatch size per worker. Default: the batch size of a `DataLoader`, or else 100, or less for a
             small dataset.
-        optimizer: "sgd", "adagrad", "adam" or "adamw". Default: "sgd", but built-in convolutional networks have their
-            own default optimizer and schedule. Or a function that takes the module and returns one or more torch
+        optimizer: "sgd", "adagrad", "adam", "adamw", or "muon" for Muon on the hidden matrices and AdamW on the rest.
+            Default: "sgd", but built-in convolutional networks and language models have their
+            own default optimizer. Or a function that takes the module and returns one or more torch
             optimizers that cover its trainable parameters, such as `lambda m: torch.optim.RMSprop(m.parameters())`.
             Each worker calls it on its own copy of the model. A function requires a synchronous strategy, which may be
             an object. It rejects `learning_rate`, `momentum`, `decay` and `weight_decay`, and gets no automatic
@@ -247,8 +249,9 @@ def fit(
         learning_rate: Initial learning rate. Default: chosen according to `defaults`.
         momentum: Momentum of "sgd", capped at 0.5 in the first five epochs. Other optimizers reject it. Default: chosen
             according to `defaults`, which gives 0.9 for one worker.
-        schedule: Learning rate schedule: "constant" (the default), "linear" or "cosine". The rate changes once per
-            epoch, or after every update if you pass `max_steps` or `warm_up_steps`.
+        schedule: Learning rate schedule: "constant" (the default), "linear", "cosine", or "wsd", which decays only in
+            the last fifth. The rate changes once per epoch, or after every update if you pass `max_steps` or
+            `warm_up_steps`.
         warm_up: Number of epochs in which the learning rate rises linearly before `schedule` begins.
         warm_up_steps: Number of updates in which the learning rate rises linearly from zero before `schedule` begins.
         clip_norm: Maximum gradient norm. Larger gradients are scaled down before the update. Default: chosen according
@@ -259,7 +262,7 @@ def fit(
         accumulate: Number of minibatches whose gradients are averaged for one update.
         decay: Parameters to which "adamw" applies weight decay: "all" (the default), or "weights" for only those with
             at least two dimensions.
-        weight_decay: Weight decay of "adamw". Default: 0.01.
+        weight_decay: Weight decay of "adamw" and "muon". Default: 0.01.
         units: Visible units of the first RBM: "bernoulli", "gaussian", "learnt-gaussian" (Gaussian with a learned
             variance), "potts" (one softmax per categorical column) or "mixed" (units that suit each column). Default:
             "mixed" for a table, and otherwise "bernoulli".
@@ -299,6 +302,7 @@ def fit(
             with torch's `fully_shard`. It works for any module, which must be passed unsharded.
         microbatches: Number of microbatches into which pipeline parallelism splits each minibatch.
         recompute: Whether to recompute activations in the backward pass instead of storing them, to save memory.
+        compile: Whether to compile each repeated block of the model with `torch.compile`. It needs a C++ compiler.
         patience: Number of epochs, or evaluations with `eval_every`, without a new lowest validation loss after which
             training stops. Default: no early stopping.
         keep: Which weights the model ends with: "last", or "best" for those with the lowest validation loss.

@@ -160,7 +160,7 @@ def measure_text(trained: TrainedRun, windows: Examples) -> MeanLoss:
     """Return the loss and the perplexity per token of the run's language model on `windows`."""
     assert trained.network is not None
     batches = evaluation_batches(replace(windows, max_batch=evaluation_batch_size(trained.config)), torch.float32)
-    return measure_loss(trained.network, ModelLoss(), batches)
+    return measure_loss(trained.network, ModelLoss(omits_logits=isinstance(trained.network, Transformer)), batches)
 
 
 def is_exported_as_folder(model: ModelDescription) -> bool:

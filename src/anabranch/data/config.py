@@ -48,6 +48,7 @@ class Behavior:
         unlabeled_pretraining: Keep a table's rows without a label for the pretraining of a DBN.
         adopted_day_order: Find the order of day and month in a separate test table, if the training table has none.
         allreduce_in_short_runs: Replace the default strategy if it would synchronize only at the end of the run.
+        suited_outer_settings: Choose the outer settings of a language model's DiLoCo for the length of the run.
     """
 
     line_by_line_tables: bool = False
@@ -71,6 +72,7 @@ class Behavior:
     unlabeled_pretraining: bool = True
     adopted_day_order: bool = True
     allreduce_in_short_runs: bool = True
+    suited_outer_settings: bool = True
 
 
 CURRENT = Behavior()

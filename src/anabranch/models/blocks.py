@@ -1,7 +1,7 @@
-"""The repeated blocks of a module, which are the units of sharding and of activation checkpointing."""
+"""The repeated blocks of a module, which are the units of sharding, compilation and activation checkpointing."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from typing import Any
@@ -31,21 +31,33 @@ def recomputing(module: nn.Module) -> Iterator[bool]:
     Each block keeps only its input. A sequence of n single layers is divided into about √n segments.
     Results do not change.
     """
-    blocks = [block for block in find_blocks(module) if _has_children(block) and _is_patchable(block)]
+    blocks = find_patchable_blocks(module)
     forwards: dict[nn.Module, Callable[..., Any]] = {
         block: partial(_call_with_checkpoint, block.forward, [block]) for block in blocks
     }
     for part in () if blocks else module.modules():
         if isinstance(part, nn.Sequential) and type(part).forward is nn.Sequential.forward and len(part) > 2:
             forwards[part] = partial(_run_segments, list(part))
+    with replacing_forwards(module, forwards):
+        yield bool(forwards)
+
+
+def find_patchable_blocks(module: nn.Module) -> list[nn.Module]:
+    """Return the blocks of `module` that consist of several layers, and whose `forward` can be replaced."""
+    return [block for block in find_blocks(module) if _has_children(block) and _is_patchable(block)]
+
+
+@contextmanager
+def replacing_forwards(module: nn.Module, forwards: Mapping[nn.Module, Callable[..., Any]]) -> Iterator[None]:
+    """Give parts of `module` other `forwards`, and turn off its key-value cache."""
     with ExitStack() as stack:
         for part, forward in forwards.items():
             stack.enter_context(_replacing(part, "forward", wraps(part.forward)(forward)))
-        # The blocks of transformers would add to their key-value cache a second time.
+        # With their cache, the blocks of transformers would be compiled one by one, or add to it a second time.
         for config in {id(each): each for part in module.modules() if (each := vars(part).get("config"))}.values():
             if getattr(config, "use_cache", False):
                 stack.enter_context(_replacing(config, "use_cache", False))
-        yield bool(forwards)
+        yield
 
 
 def _has_children(module: nn.Module) -> bool:

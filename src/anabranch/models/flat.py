@@ -1,6 +1,6 @@
 """Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from itertools import accumulate
@@ -193,6 +193,13 @@ class FlatParameters:
                 continue
             elif index in self._copied or parameter.data_ptr() != self._addresses[index]:
                 self._take_values(index)
+
+    def freeze_among(self, parameters: Collection[Tensor]) -> None:
+        """Detach those of `parameters` that are newly frozen from the flat tensor."""
+        frozen = {id(p) for p in parameters if not p.requires_grad}
+        for index, parameter in enumerate(self.parameters):
+            if id(parameter) in frozen and self._trainable[index] and index not in self._aliased:
+                self._freeze(index)
 
     def push(self) -> None:
         """Copy values from the flat weight tensor into the parameters that are not views of it."""

@@ -1,6 +1,7 @@
 """The transformer that a `TransformerShape` describes, with the architecture and the parameter names of Llama.
 
-Without a gate, the MLP uses the squared ReLU, which makes it the model that transformers calls Arcee.
+Without a gate, the MLP uses the squared ReLU, which makes it the model that transformers calls Arcee. With
+`qk_norm`, each head normalizes its queries and keys before their rotation, as in Qwen3 and Apertus.
 """
 
 import math
@@ -10,12 +11,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from anabranch.models.chunked_loss import NO_LABEL, chunked_cross_entropy
 from anabranch.models.transformer import INIT_STD
 from anabranch.models.transformer_shape import TransformerShape
 
 NORM_EPSILON = 1e-5
 ROTARY_BASE = 10_000.0
-_NO_LABEL = -100
 
 
 class Transformer(nn.Module):
@@ -57,18 +58,28 @@ class Transformer(nn.Module):
             values = torch.empty(size, dtype=torch.float32, device="cpu")
             yield name, values.normal_(std=std) if len(size) > 1 else values.fill_(1)
 
-    def forward(self, input_ids: Tensor, labels: Tensor | None = None) -> dict[str, Tensor]:
+    def forward(
+        self, input_ids: Tensor, labels: Tensor | None = None, *, return_logits: bool = True
+    ) -> dict[str, Tensor]:
         """Return the next-token "logits" for `input_ids` [batch, time], and with `labels` also their mean "loss".
 
-        The labels are shifted here, so pass the text itself: position t is scored against `labels[:, t + 1]`.
+        The labels are shifted here, so pass the text itself: position t is scored against `labels[:, t + 1]`. Without
+        `return_logits`, only the loss is returned. It is then computed in chunks, which takes far less memory.
         """
         stream = self.model(input_ids)
-        logits = F.linear(stream, self.model.embed_tokens.weight) if self.lm_head is None else self.lm_head(stream)
+        table = (self.model.embed_tokens if self.lm_head is None else self.lm_head).weight
         if labels is None:
-            return {"logits": logits}
-        targets = F.pad(labels[:, 1:], (0, 1), value=_NO_LABEL)  # Shifting the logits instead would copy them.
+            return {"logits": self._compute_logits(stream)}
+        targets = F.pad(labels[:, 1:], (0, 1), value=NO_LABEL).flatten()  # Shifting the logits would copy them.
+        if not return_logits and len(targets) > self.shape.loss_chunk and not table.is_meta:
+            return {"loss": chunked_cross_entropy(stream.flatten(0, 1), table, targets, self.shape.loss_chunk)}
+        logits = self._compute_logits(stream)
         scores = logits.flatten(0, 1).to(torch.promote_types(logits.dtype, torch.float32))
-        return {"loss": F.cross_entropy(scores, targets.flatten(), ignore_index=_NO_LABEL), "logits": logits}
+        loss = F.cross_entropy(scores, targets, ignore_index=NO_LABEL)
+        return {"loss": loss, "logits": logits} if return_logits else {"loss": loss}
+
+    def _compute_logits(self, stream: Tensor) -> Tensor:
+        return F.linear(stream, self.model.embed_tokens.weight) if self.lm_head is None else self.lm_head(stream)
 
 
 class _Decoder(nn.Module):
@@ -115,10 +126,15 @@ class _Attention(nn.Module):
         self.k_proj = nn.Linear(shape.hidden, keys, bias=False)
         self.v_proj = nn.Linear(shape.hidden, keys, bias=False)
         self.o_proj = nn.Linear(queries, shape.hidden, bias=False)
+        if shape.qk_norm:
+            self.q_norm = nn.RMSNorm(shape.head_size, NORM_EPSILON)
+            self.k_norm = nn.RMSNorm(shape.head_size, NORM_EPSILON)
 
     def forward(self, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         projections = self.q_proj, self.k_proj, self.v_proj
         q, k, v = (project(x).unflatten(2, (-1, self.head_size)).transpose(1, 2) for project in projections)
+        if "q_norm" in self._modules:  # Autocast leaves the gains in float32, and the norm needs one precision.
+            q, k = (norm(x.to(norm.weight.dtype)).to(x.dtype) for norm, x in ((self.q_norm, q), (self.k_norm, k)))
         q, k = _rotate(q, cos, sin), _rotate(k, cos, sin)
         if self.group_size > 1:  # Not every fused kernel takes `enable_gqa`, and the fallback stores the scores.
             k, v = k.repeat_interleave(self.group_size, 1), v.repeat_interleave(self.group_size, 1)

@@ -9,6 +9,8 @@ from anabranch.models.transformer_shape import TransformerShape
 from anabranch.utils.files import write_json
 from anabranch.utils.tensorfile import write_tensors
 
+_APERTUS_NAMES = {"post_attention_layernorm": "feedforward_layernorm", "input_layernorm": "attention_layernorm"}
+
 
 def find_export_obstacle(shape: TransformerShape) -> str | None:
     """Return why transformers has no model of this shape, or None if it has one."""
@@ -20,9 +22,18 @@ def find_export_obstacle(shape: TransformerShape) -> str | None:
 
 
 def save_transformer(model: Transformer, folder: Path) -> None:
-    """Write the configuration and the weights of `model` to `folder`, as Llama if it is gated and else as Arcee."""
+    """Write the configuration and the weights of `model` to `folder`, as the family that has its layers."""
     write_json(folder / "config.json", _make_config(model))
-    write_tensors(folder / "model.safetensors", model.state_dict(), {"format": "pt"})
+    tensors = dict(model.state_dict())
+    for ours, theirs in _APERTUS_NAMES.items() if _get_family(model.shape) == "Apertus" else ():
+        tensors = {name.replace(ours, theirs): x for name, x in tensors.items()}
+    write_tensors(folder / "model.safetensors", tensors, {"format": "pt"})
+
+
+def _get_family(shape: TransformerShape) -> str:
+    if shape.qk_norm:
+        return "Qwen3" if shape.gated else "Apertus"
+    return "Llama" if shape.gated else "Arcee"
 
 
 def save_byte_tokenizer(folder: Path) -> None:
@@ -40,9 +51,10 @@ def save_byte_tokenizer(folder: Path) -> None:
 
 
 def _make_config(model: Transformer) -> dict[str, Any]:
-    shape = model.shape
-    family, activation = ("Llama", "silu") if shape.gated else ("Arcee", "relu2")
-    return {
+    shape, family = model.shape, _get_family(model.shape)
+    # Apertus would otherwise scale its rotary positions, and pad with an id of its own tokenizer.
+    plain = {"rope_parameters": {"rope_type": "default", "rope_theta": ROTARY_BASE}, "pad_token_id": None}
+    return (plain if family == "Apertus" else {}) | {
         "architectures": [f"{family}ForCausalLM"],
         "model_type": family.lower(),
         "dtype": str(model.model.norm.weight.dtype).removeprefix("torch."),
@@ -53,7 +65,7 @@ def _make_config(model: Transformer) -> dict[str, Any]:
         "num_attention_heads": shape.heads,
         "num_key_value_heads": shape.kv_heads,
         "head_dim": shape.head_size,
-        "hidden_act": activation,
+        "hidden_act": "silu" if shape.gated else "relu2",
         "max_position_embeddings": shape.sequence_length,
         "tie_word_embeddings": shape.tied_embeddings,
         "attention_bias": False,

@@ -2,16 +2,18 @@
 
 import math
 import re
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Self
 
 from anabranch.errors import UsageError
 
 _EXAMPLE = "transformer:layers=32,hidden=4096,heads=32,sequence_length=2048"
 _SYNONYMS = {"width": "hidden", "context": "sequence_length", "seq": "sequence_length", "vocab": "vocabulary"}
-_SWITCHES = ("gated", "tied_embeddings", "fused_attention")
+_SWITCHES = ("gated", "tied_embeddings", "fused_attention", "qk_norm")
 _BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _HIDDEN_PER_LAYER = 128  # The aspect ratio of GPT-3 175B (12,288 / 96) and of Llama 7B (4,096 / 32).
+# A chunk of the loss should fit a CPU's cache. But each one also reads the output layer and adds to its gradient.
+_CHUNK_LOGITS, _EFFICIENT_CHUNK = 1 << 22, 1024
 _COUNT = re.compile(r"(\d+\.?\d*(?:e\+?\d+)?) ?([kmbt]?)", re.IGNORECASE)
 _MULTIPLIERS = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 
@@ -48,6 +50,7 @@ class TransformerShape:
     tied_embeddings: bool = True
     fused_attention: bool = True
     head_size: int = 0
+    qk_norm: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         for size in fields(self):
@@ -63,6 +66,11 @@ class TransformerShape:
         defaults["ffn"] = 8 * self.hidden // 3 if self.gated else 4 * self.hidden
         for name, default in defaults.items():
             object.__setattr__(self, name, getattr(self, name) or default)
+
+    @property
+    def loss_chunk(self) -> int:
+        """The number of tokens whose logits `train` holds at a time."""
+        return max(_CHUNK_LOGITS // self.vocabulary, min(self.hidden, _EFFICIENT_CHUNK))
 
     @classmethod
     def parse(cls, text: str) -> Self:

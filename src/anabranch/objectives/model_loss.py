@@ -22,9 +22,11 @@ class ModelLoss:
 
     Attributes:
         function: Function of the output and the targets to use instead of the loss in the output.
+        omits_logits: Whether the module is the built-in transformer, and is asked for its loss alone to save memory.
     """
 
     function: Any = None
+    omits_logits: bool = False
 
     def __call__(self, output: Any, targets: Tensor | None) -> Any:
         return loss_of(output) if self.function is None else self.function(output, targets)
@@ -38,7 +40,8 @@ def call_module(module: nn.Module, batch: Batch, loss: object = None) -> Any:
     keeps_dtype = batch.y.is_floating_point() or batch.y.dtype == torch.bool
     free = [name for name in _list_parameters(module)[len(args) :] if name not in kwargs]
     name = next((name for name in TARGETS if name in free), "labels")
-    return module(*args, **kwargs, **{name: batch.y if keeps_dtype else batch.y.long()})
+    options = {"return_logits": False} if loss.omits_logits else {}
+    return module(*args, **kwargs, **options, **{name: batch.y if keeps_dtype else batch.y.long()})
 
 
 def _list_parameters(module: nn.Module) -> list[str]:

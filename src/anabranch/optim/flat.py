@@ -78,6 +78,11 @@ class FlatOptimizer:
                 "Rule(decay='weights') needs the parameter shapes to distinguish weights from biases. "
                 "Provide the shapes in the objective, or use decay='all'."
             )
+        if rule.name == "muon" and not weights.is_meta:
+            raise UsageError(
+                "Muon needs to know the model's layers, so it can update only a worker's whole model in fit, train "
+                "or compare. Use 'adamw' here."
+            )
         self._rule, self._weights, self._shapes = rule, weights, shapes or [weights.shape]
         self._all_weights, self._sizes = weights, [shape.numel() for shape in self._shapes]
         self._length = length or partial(compute_total_norm, self._sizes)
@@ -294,13 +299,16 @@ class FlatOptimizer:
         Schedules in epochs are ignored: the step uses the settings of the first epoch.
         """
         weights = self._weights.clone()
-        trial = FlatOptimizer(self._rule, weights, self._shapes, self._length)
+        trial = self._make_trial(weights)
         trial._schedules.restore(self._schedules.state() if self._rule.is_per_update else {})
         trial._load_state(self._get_state())
         trial.step(gradient)
         return weights
 
     would_make = preview_step  # deprecated
+
+    def _make_trial(self, weights: Tensor) -> "FlatOptimizer":
+        return FlatOptimizer(self._rule, weights, self._shapes, self._length)
 
     def plan_slices(self, ranks: int, *, skips: bool) -> list[int] | None:
         """Return the lengths of slices that `ranks` ranks can update with the bits of one whole update, or None.

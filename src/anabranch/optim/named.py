@@ -29,7 +29,7 @@ def make_named_optimizer(rule: RuleSettings, weights: Tensor) -> torch.optim.Opt
             return _without_compile_wrappers(torch.optim.Adagrad)([weights], **common)
         case "adam":
             return _without_compile_wrappers(torch.optim.Adam)([weights], **adam_options, **common)
-        case "adamw":
+        case "adamw" | "muon":  # `Muon` steps the matrices itself.
             decay = rule.weight_decay if rule.decay == "all" else 0.0
             return _without_compile_wrappers(torch.optim.AdamW)([weights], weight_decay=decay, **adam_options, **common)
 

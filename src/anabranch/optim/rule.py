@@ -18,14 +18,15 @@ class Rule(RuleSettings):
     """The settings of an optimizer and its learning rate schedule.
 
     Attributes:
-        name: Optimizer from torch.optim: "sgd", "adagrad", "adam" or "adamw".
+        name: Optimizer from torch.optim: "sgd", "adagrad", "adam" or "adamw". Or "muon", which `fit` applies to the
+            hidden matrices, with AdamW at the same learning rate for all other parameters.
         learning_rate: Base learning rate, which the warm-up and the schedule scale.
         momentum: Momentum of SGD. The other optimizers ignore it.
         early_momentum: Momentum of SGD in the first `early_epochs` epochs. Hinton's practical guide to training RBMs
             uses 0.5 for five epochs, and then 0.9.
         early_epochs: Number of epochs that use `early_momentum`.
         schedule: Learning rate schedule. "linear" and "cosine" decay to zero over `epochs` or `steps`, and then
-            stay at zero.
+            stay at zero. "wsd" (warm-up, stable, decay) is constant, and decays linearly in its last fifth.
         epochs: Length of the schedule in epochs, including the warm-up. The rate changes once per epoch.
         nesterov: Whether SGD uses Nesterov momentum, as defined by torch. Ignored if `momentum` is 0.
         beta_1: Decay rate of the first-moment estimate of Adam and AdamW (Kingma & Ba 2015).

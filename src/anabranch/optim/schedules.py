@@ -4,6 +4,7 @@ import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from anabranch.utils.global_state import exclusive
 _UPDATES, _RATES = "updates", "rates"
 SCHEDULE_KEYS = (_UPDATES, _RATES)
 """The names of the tensors that `Schedules.state` may return."""
+_WSD_DECAY = 0.2  # the last fraction of the schedule "wsd" after its warm-up, in which the rate falls to zero
 
 
 class Schedules:
@@ -140,7 +142,13 @@ def _compute_factor(rule: RuleSettings, updates: int) -> float:
     length = rule.steps - rule.warm_up_steps
     if rule.schedule == "linear":
         return (rule.steps - updates) / length
+    if rule.schedule == "wsd":
+        return _compute_wsd_factor(length, updates - rule.warm_up_steps)
     return 0.5 * (1 + math.cos(math.pi * ((updates - rule.warm_up_steps) / length)))
+
+
+def _compute_wsd_factor(length: int, position: int) -> float:
+    return min(1.0, max(0, length - position) / (_WSD_DECAY * length))
 
 
 def _make_epoch_scheduler(rule: RuleSettings, optimizer: Optimizer) -> lr_scheduler.LRScheduler:
@@ -157,5 +165,7 @@ def _make_decay_schedule(rule: RuleSettings, optimizer: Optimizer, epochs: int) 
             return lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
         case "cosine":
             return lr_scheduler.CosineAnnealingLR(optimizer, T_max=epochs)
+        case "wsd":
+            return lr_scheduler.LambdaLR(optimizer, partial(_compute_wsd_factor, epochs))
         case "linear":
             return lr_scheduler.LinearLR(optimizer, start_factor=1.0, end_factor=0.0, total_iters=epochs)

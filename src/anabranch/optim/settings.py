@@ -6,11 +6,16 @@ from typing import Literal, get_args
 
 from anabranch.errors import UsageError, flag, unknown_name
 
-RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
-Schedule = Literal["constant", "linear", "cosine"]
+RuleName = Literal["sgd", "adagrad", "adam", "adamw", "muon"]
+Schedule = Literal["constant", "linear", "cosine", "wsd"]
 Decay = Literal["all", "weights"]
 WEIGHT_DECAY = 0.01
 """The default weight decay of AdamW, the same as in torch."""
+BETA_2 = 0.999
+ADAMS = ("adam", "adamw", "muon")
+"""The optimizers that keep Adam's two moments. Muon does so for the parameters that it leaves to AdamW."""
+DECAYING = ("adamw", "muon")
+"""The optimizers with decoupled weight decay."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +31,7 @@ class RuleSettings:
     epochs: int | None = None
     nesterov: bool = False
     beta_1: float = 0.9
-    beta_2: float = 0.999
+    beta_2: float = BETA_2
     epsilon: float = 1e-8
     clip_norm: float | None = None
     warm_up: int = 0

@@ -32,7 +32,8 @@ TCP_WINDOW = 4 << 20
 _RENDEZVOUS = f'"${{{FIRST_NODE}}}:29500"'
 _STANDALONE = "--standalone --local-addr 127.0.0.1"
 _DTYPES = {"bf16": "bf16-mixed", "fp32": "float32", "tf32": "tf32", "fp64": "float64"}
-_MAX_WARM_UP = 2000
+_MAX_WARM_UP, _EVALUATIONS = 2000, 20
+_BETA_2 = 0.99  # that of the runs behind the loss penalty (Charles et al. 2025)
 
 
 @dataclass(frozen=True)
@@ -59,6 +60,10 @@ class Job:
         topology = self.topology
         is_far = topology.link_key == "between_sites" or choose_connections(2 * topology.link.latency)
         return bool(is_far) and topology.workers > 1 and topology.per_node == 1
+
+    @property
+    def _is_language_model(self) -> bool:
+        return self.model.partition(":")[0] in ("transformer", "hf", "gpt")
 
     def count_connections(self) -> tuple[int, int]:
         """Return the connections to each peer that a process opens by default, and those that fill the link."""
@@ -128,8 +133,10 @@ class Job:
             default = defaults.get("learning_rate", default) if defaults.get("optimizer") == "adamw" else default
         yield from ("--learning-rate", f"{learning_rate or default:.3g}", "--schedule", "cosine")
         yield from ("--warm-up-steps", min(self.steps // 20, _MAX_WARM_UP), "--clip-norm", 1)
+        yield from ("--beta2", _BETA_2, "--decay", "weights", "--eval-every", max(1, self.steps // _EVALUATIONS))
         yield from ("--checkpoint-seconds", SITE_CHECKPOINT_SECONDS)  # rarely, since a plan does not price them
-        yield from ("--device", "cuda") if self.topology.cluster.nodes.accelerator else ()
+        if self.topology.cluster.nodes.accelerator:
+            yield from ("--device", "cuda", *(("--compile",) if self._is_language_model else ()))
         yield from ("--parallelism", "fsdp", "--model-parallel", layout.data) if layout.data > 1 else ()
         yield from ("--recompute",) if layout.recomputation == "full" else ()
 

@@ -7,6 +7,7 @@ from itertools import product
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.models.transformer_shape import lists_sizes, parse_parameter_count
 from anabranch.simulation.cluster import Cluster, checks
 from anabranch.simulation.parallelism.layout import Recomputation, WorkerLayout
 from anabranch.simulation.parallelism.stages import count_splittable_layers
@@ -71,9 +72,10 @@ def choose_train_layout(
         for size, passes in sorted(sizes.items(), reverse=True)
         if math.ceil(math.ceil(batch / gpus) / size) == passes and fixed.get("microbatch", size) == size
     ]
+    common = WorkerLayout(gpus, zero=3 * (gpus > 1), autocast=True)
     families = [
         [
-            WorkerLayout(gpus, zero=3 * (gpus > 1), microbatch=size, recomputation=name, dtype=dtype, autocast=True)
+            replace(common, microbatch=size, recomputation=name, dtype=dtype, loss_chunks=_count_chunks(profile, size))
             for size in microbatches
         ]
         for name in recomputations
@@ -81,6 +83,14 @@ def choose_train_layout(
     ]
     is_possible = families and fixed.keys() <= {"dtype", "microbatch", "recomputation"}
     return _search(model, families, gpus, fixed, 0.0) if is_possible else None
+
+
+def _count_chunks(profile: ModelProfile, microbatch: int) -> int:
+    """Return the number of chunks in which `train` computes the loss. Only its own transformer has several."""
+    sizes = profile.transformer
+    if sizes is None or not (lists_sizes(profile.name) or parse_parameter_count(profile.name)):
+        return 1
+    return math.ceil(microbatch * sizes.sequence_length / sizes.loss_chunk)
 
 
 def _search(

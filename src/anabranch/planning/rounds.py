@@ -17,6 +17,7 @@ from anabranch.comm.base import Communicator
 from anabranch.data.sharding import materialize
 from anabranch.errors import UsageError, flag
 from anabranch.optim import FlatOptimizer, Rule
+from anabranch.optim.settings import ADAMS
 from anabranch.planning.memory import MemoryMeter
 from anabranch.planning.topology import SiteTraffic, Topology
 from anabranch.simulation.cluster import Load
@@ -179,7 +180,7 @@ class _Task(Task):
         if weights is self.objective.weights or not self.charges_outer_steps:
             return optimizer
         if self.meter:
-            self.meter.add(weights.nbytes * (2 if rule.name.startswith("adam") else bool(rule.momentum)))
+            self.meter.add(weights.nbytes * (2 if rule.name in ADAMS else bool(rule.momentum)))
         step, charge = optimizer.step, self.objective.applied
 
         def step_and_charge(gradient: Tensor, skip: tuple[int, ...] = ()) -> None:

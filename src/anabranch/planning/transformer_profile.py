@@ -27,6 +27,7 @@ class TransformerSizes(TransformerShape):
         tied_embeddings: Whether the output layer shares the weights of the embedding.
         fused_attention: Whether attention runs in one kernel that never stores its scores, as FlashAttention does.
         head_size: Size of one head. Default: `hidden / heads`.
+        qk_norm: Whether each head normalizes its queries and keys.
         window: Number of earlier tokens to which a token attends. Default: all.
         experts: Number of MLPs of size `ffn` in each block, for a mixture of experts. Default: a dense model.
         active_experts: Number of experts that process each token. Default: 2.
@@ -87,9 +88,13 @@ class TransformerSizes(TransformerShape):
         # Two norms read and write the stream, two residual additions read it twice and write it, and the two halves
         # of the block each read and write it. Every inner activation is written once and read once.
         inner = 2 * queries + 2 * keys + active * (4 if self.gated else 2) * ffn + 2 * routed
+        norms = [(hidden,), (hidden,)]
+        if self.qk_norm:
+            inner += queries + keys
+            norms += [(self.head_size,), (self.head_size,)]
         block = self._make_layer(
             "block",
-            [(hidden,), (hidden,), *shared, *held],
+            [*norms, *shared, *held],
             flops=2 * sum(map(math.prod, shared + active * mlp)) + attention,
             traffic=14 * hidden + 2 * inner + 4 * scores,
             stored=4 * hidden + inner + scores,

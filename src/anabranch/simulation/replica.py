@@ -153,7 +153,7 @@ def build_meta_network(options: ModelOptions, precision: Precision = "float32") 
 
 
 UNITS = {"MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40}
-_STATE: dict[RuleName, int] = {"sgd": 1, "adagrad": 1, "adam": 2, "adamw": 2}
+_STATE: dict[RuleName, int] = {"sgd": 1, "adagrad": 1, "adam": 2, "adamw": 2, "muon": 2}
 
 
 def count_values_per_weight(rule: RuleName = "sgd", momentum: float | None = None) -> int:

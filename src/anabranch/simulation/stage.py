@@ -347,6 +347,8 @@ def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
     parallel = run.config.parallel
     if (parallel.cut == "fsdp" and parallel.split != 1) or (parallel.recompute and run.model_parallel_size == 1):
         return "The times are those of whole workers, without FSDP or recomputation. `plan` prices both."
+    if run.config.training.optimizer == "muon":
+        return "The times leave out Muon's orthogonalization, which is noticeable with few tokens per step."
     if run.config.data.augment is None:
         notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
         return notice if run.data_servers else None

@@ -24,7 +24,7 @@ from anabranch.utils.notices import notice
 
 _UNSHARDED = re.compile(
     r"(objective|correction|within the epoch|best\.state|owed)\..*|best\.\d+|worth of .*"
-    r"|parts|round|evaluation intervals|loss by labels"
+    r"|parts|round|evaluation intervals|loss by labels|outer settings"
 )
 _FLAT = re.compile(r"(best\.)?weights|common|centre|slow|momentum|sum|squares|unsent")
 _FRAGMENT = re.compile(r"(?:common|unsent|delta)\.(\d+)")

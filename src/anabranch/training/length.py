@@ -1,15 +1,15 @@
 """Warnings about a run that is too short for its schedule or its strategy to have the intended effect."""
 
-from anabranch.errors import flag, spell_options
+from anabranch.errors import flag
 from anabranch.strategies import Stopping, Strategy
 from anabranch.strategies.declaration import declares_exchange, exchange_of, rule_of
 from anabranch.strategies.stopping import BySteps
 from anabranch.training.config.checks import get_model_defaults, trains_by_steps
 from anabranch.training.config.schema import Config
 from anabranch.training.language import get_context
-from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger
+from anabranch.utils.status import log_wrapped
 
 _LONG_RUN_STEPS = 10_000
 
@@ -50,8 +50,7 @@ def _log_length(config: Config, epochs: int, steps_per_epoch: int) -> None:
     length = f"Training takes {format_count(epochs, 'epoch')}: {format_count(steps, 'step')}, about {tokens:,} tokens."
     if steps >= _LONG_RUN_STEPS and trains_by_steps(config.capabilities()):
         length += f" Pass {flag('max_steps')} for a shorter run."
-    for line in wrap_lines(spell_options(length), COLUMNS):
-        logger.info(line)
+    log_wrapped(length)
 
 
 def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> None:

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -18,10 +18,12 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import AnabranchError, PeerLost, flag
 from anabranch.models import DBN
 from anabranch.models.blocks import recomputing
+from anabranch.models.compiling import compiling
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.shard_layout import ShardedNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
 from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.sharing import share_state
 from anabranch.optim.clipping import NormMode
 from anabranch.strategies import Hosting, Shard, Strategy
@@ -327,7 +329,7 @@ class ModelPhases(ResolvedPhases):
             logger.info(_describe_layer_copies(run, network))
         plan = replace(
             phase.plan,
-            loss=run.user_objects.loss,
+            loss=ModelLoss(omits_logits=True) if run.model.shape else run.user_objects.loss,
             progress_check=self._make_guessing_check(name, phase),
             freezable=not run.model.is_built_in,
             uneven_shards=run.uneven_shards,
@@ -351,7 +353,10 @@ class ModelPhases(ResolvedPhases):
                 partial(site.train, plan.strategy, network, name),
                 replace(plan, seed=site.derive_seed(plan.seed)),
             )
-        with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)), _recomputing(run, network, comm):
+        with (
+            journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)),
+            _wrapping_blocks(run, network, comm),
+        ):
             wrap = self._workload.backend.wrap_objective
             kept_epoch = supervise(network, shard, plan, comm, journal, name, wrap, run=join)
         self._replica.gather(network, journal)
@@ -407,13 +412,15 @@ class ModelPhases(ResolvedPhases):
 
 
 @contextmanager
-def _recomputing(run: ResolvedRun, network: torch.nn.Module, comm: Communicator) -> Iterator[None]:
-    """Apply `--recompute` to `network`, unless it is a pipeline's stage, which recomputes by itself."""
-    is_wanted = run.config.parallel.recompute and not isinstance(network, SplitNetwork)
+def _wrapping_blocks(run: ResolvedRun, network: torch.nn.Module, comm: Communicator) -> Iterator[None]:
+    """Apply `--compile` and `--recompute` to `network`, unless it is a pipeline's stage, which recomputes by itself."""
     module = network.sharded_module if isinstance(network, ShardedNetwork) else network
-    with recomputing(module) if is_wanted else nullcontext(True) as has_effect:
-        if not has_effect and comm.rank == 0:
-            notice(f"{flag('recompute')} has no effect, because the model has no ModuleList or Sequential of layers.")
+    with ExitStack() as stack:
+        for option, wrap in (("compile", compiling), ("recompute", recomputing)):
+            if not run.config[option] or isinstance(network, SplitNetwork):
+                continue
+            if not stack.enter_context(wrap(module)) and comm.rank == 0:
+                notice(f"{flag(option)} has no effect, because the model has no ModuleList or Sequential of layers.")
         yield
 
 

@@ -34,6 +34,7 @@ from anabranch.objectives.evaluation.partition import is_valid_one_hot
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
+from anabranch.optim.settings import ADAMS
 from anabranch.strategies.declaration import rule_of
 from anabranch.strategies.one_process import OneProcess
 from anabranch.training import plans
@@ -55,16 +56,17 @@ from anabranch.training.device import resolve_cpu_precision, resolve_device, res
 from anabranch.training.label_counting import find_label_counter
 from anabranch.training.language import check_model_fits
 from anabranch.training.model_checks import check_single_example, limit_trial_batch, reshape_for_module
+from anabranch.training.muon import describe_muon
+from anabranch.training.outer_settings import resolve_outer_settings
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
 from anabranch.training.units import resolve_units
 from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_optimizer
 from anabranch.utils.cores import choose_thread_count, set_threads
-from anabranch.utils.formatting import COLUMNS, wrap_lines
 from anabranch.utils.launch_info import count_local_ranks
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger, logging_after
+from anabranch.utils.status import log_wrapped, logger, logging_after
 
 SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
@@ -83,7 +85,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
     if config.model.description.shape and not is_building_on_meta() and resolve_device(config).training.device == "cpu":
-        copies = 4 if config.training.optimizer in ("adam", "adamw") else 2  # weights, gradients, and any moments
+        copies = 4 if config.training.optimizer in ADAMS else 2  # weights, gradients, and any moments
         check_model_fits(config.model.description, config.layout.span, copies * max(1, count_local_ranks()))
     choose_settings = partial(_resolve, config, dataset, cores, user_objects)
     if config.parallel.cut != "fsdp" or config.layout.span == 1:
@@ -97,13 +99,15 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     check_minimums(config)
     config = resolve_device(config)
     if config.model.description.is_language_model:
-        user_objects = replace(user_objects, loss=ModelLoss(), classifies=False)
+        omits_logits = config.model.description.shape is not None and not user_objects.metrics
+        user_objects = replace(user_objects, loss=ModelLoss(omits_logits=omits_logits), classifies=False)
     config, dataset, meta_model = _fit_model_to_data(config, dataset, user_objects)
     dataset = _apply_weights(config, dataset, meta_model, user_objects)
     config = resolve_strategy(config, dataset.examples)
     config = prepare_user_optimizer(config, meta_model, user_objects)
     no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
     config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
+    config = resolve_outer_settings(config, meta_model, dataset.examples)
     if config.parallel.processes:
         cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count
     threads = _choose_threads(config, meta_model, cores)
@@ -114,6 +118,8 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     run = _plan_run(config, dataset, user_objects, threads, layerwise=isinstance(meta_model, DBN))
     if isinstance(run.training.plan, Supervision):
         run = replace(run, training=with_user_optimizer(run.training, meta_model, user_objects))
+    if config.training.optimizer == "muon":
+        log_wrapped(describe_muon(meta_model))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(meta_model, DBN) and (config.model.units == "potts" or config.model.groups):
@@ -186,8 +192,7 @@ def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Mod
         offset=0.0 if dataset.train.shape else partitions.offset if partitions else squared_mean_norm(dataset.train),
     )
     if dataset.examples >= SMOKE_TEST_EXAMPLES and (message := describe_hyperparameters(config, resolved)):
-        for line in wrap_lines(message, COLUMNS):
-            logger.info(line)
+        log_wrapped(message)
     return resolved
 
 

@@ -30,6 +30,7 @@ from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS
 from anabranch.training.journal import RunJournal
+from anabranch.training.outer_settings import OUTER_OPTIONS, adopt_outer_settings, are_outer_settings_shared
 from anabranch.training.replica import ModelReplica
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -81,7 +82,8 @@ class Site:
         task = make_task(journal.restored(name))
         journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
         with ExitStack() as undo:
-            membership = undo.enter_context(closing(self._join(strategy, network, task)))
+            shares_outer = are_outer_settings_shared(strategy, self.replica.get_full_model(network))
+            membership = undo.enter_context(closing(self._join(strategy, network, task, shares_outer=shares_outer)))
             sites = Sites(membership, partial(list_buffers, network), undo, len(task.shard))
 
             def begin_wait() -> None:
@@ -94,7 +96,10 @@ class Site:
                     raise task.interrupted(signal_number)
 
             def run_strategy() -> None:
+                nonlocal strategy
                 sites.attach(task)
+                if shares_outer:
+                    strategy = self._adopt_outer_settings(strategy, task)
                 for _ in iter_steps(strategy, task, comm):
                     pass
 
@@ -111,10 +116,19 @@ class Site:
         journal.end()
         return task
 
-    def _join(self, strategy: Strategy, network: nn.Module, task: Task) -> Membership:
+    def _adopt_outer_settings(self, strategy: Strategy, task: Task) -> Strategy:
+        adopted: Strategy = adopt_outer_settings(strategy, task, self.run.config)
+        if adopted is not strategy and self.folder and self.ranks.rank == 0:
+            settings = {name: getattr(adopted, name) for name in OUTER_OPTIONS}
+            self.folder.write_config(self.folder.read_config().with_options(**settings))
+        return adopted
+
+    def _join(self, strategy: Strategy, network: nn.Module, task: Task, *, shares_outer: bool) -> Membership:
         options, ranks = self.run.config.parallel, get_untimed(self.ranks)
         token = broadcast_text(ranks, make_token())
         terms = describe_strategy(strategy, "join") | self._describe_options(task)
+        for name in OUTER_OPTIONS if shares_outer else ():
+            del terms[name]
         terms |= describe_module(self.replica.get_full_model(network), ranks.allreduce)
         if sharding := self.replica.sharding:
             terms["the hash of the frozen parameters"] = _hash_text(json.dumps(dict(sharding.frozen)))

@@ -30,14 +30,15 @@ from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.outputs import LOSSES, FusedUntilFrozen, weighted_loss
 from anabranch.objectives.wrapped import Counted, Wrapped
 from anabranch.optim.clipping import NormMode
-from anabranch.optim.user import UserOptimizer
+from anabranch.optim.user import OptimizerBuilder, UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
-from anabranch.strategies.declaration import exchange_of
+from anabranch.strategies.declaration import exchange_of, rule_of
 from anabranch.strategies.monitor import ProgressCheck, TaskState
 from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task import Measure
 from anabranch.strategies.task_state import CORRECTION
+from anabranch.training.muon import find_hidden_matrices
 from anabranch.utils.status import logger
 
 _SUPERVISED_SEED_TAG = int.from_bytes(b"superv")
@@ -150,7 +151,7 @@ def supervise(
             quantity=quantity,
             keep_best=plan.keep_best,
             watch=plan.progress_check,
-            make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
+            make_optimizer=_bind_optimizer(plan, network),
             norm_mode="clipped" if _is_fused(objective) else plan.norm_mode,
         )
         if plan.counter:
@@ -168,6 +169,13 @@ def supervise(
         return None
     task.restore_best(comm)
     return task.best_epoch
+
+
+def _bind_optimizer(plan: Supervision, network: nn.Module) -> OptimizerBuilder | None:
+    """Return the function that builds the optimizer, if the strategy's rule alone cannot."""
+    if (rule := rule_of(plan.strategy)) and rule.name == "muon":
+        return (plan.optimizer or UserOptimizer()).bind(network, find_hidden_matrices(network))
+    return plan.optimizer.bind(network) if plan.optimizer else None
 
 
 def _measure_on_first_part(measure: Measure, worker: Communicator) -> tuple[float, float]:

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import TypeVar
 
-from anabranch.utils.formatting import escape_unprintable
+from anabranch.errors import spell_options
+from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 
 # By thread and not by context, because simulated ranks are greenlets of one thread.
 _printers: dict[int, Callable[[str], None] | None] = {}
@@ -34,6 +35,12 @@ class _StatusLogger(logging.Logger):
 # Created outside the registry, because `logging.config` disables registered loggers that its configuration omits.
 logger = _StatusLogger("anabranch")
 logger.addHandler(_Router())
+
+
+def log_wrapped(message: str) -> None:
+    """Log `message`, which may name options, in lines that fit a terminal."""
+    for line in wrap_lines(spell_options(message), COLUMNS):
+        logger.info(line)
 
 
 @contextmanager

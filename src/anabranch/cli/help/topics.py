@@ -42,7 +42,8 @@ GENERAL = {
 # The options that only the page of a general topic adds.
 ADVANCED = {
     "data": "categorical numeric header token-dtype log-target sample-weight classes binarise augment rules",
-    "training": "defaults warm-up warm-up-steps early-momentum early-epochs decay penalty stop tolerance matmul",
+    "training": "defaults warm-up warm-up-steps early-momentum early-epochs decay beta2 penalty stop tolerance "
+    "matmul compile",
     "distributed": "dirichlet-prior allreduce data-servers",
     "run": "preset test-each-epoch",
 }
@@ -52,7 +53,7 @@ SPECIAL = {
     "parameter-server": ("Parameter server of asynchronous strategies", "server shards copies reassign"),
 }
 _OWN_DEFAULTS = "CNNs and language models have their own defaults: add --model to see them."
-_LANGUAGE = "max-steps eval-every warm-up-steps accumulate weight-decay decay"
+_LANGUAGE = "max-steps eval-every warm-up-steps accumulate weight-decay decay beta2 compile"
 # An example of `--model`, what it means, and the model's options.
 MODELS = {
     "mlp": (
@@ -80,8 +81,8 @@ MODELS = {
     "transformer": (
         "transformer:layers=12,hidden=768",
         "The language model that `anabranch plan` prices, for token ids or the bytes of a text. Optional sizes: heads, "
-        "kv_heads, head_size, ffn, vocabulary, sequence_length, gated, tied_embeddings and fused_attention. A "
-        "parameter count such as 7B chooses all sizes. The default learning rate falls as the hidden size grows.",
+        "kv_heads, head_size, ffn, vocabulary, sequence_length, gated, qk_norm, tied_embeddings and fused_attention. "
+        "A parameter count such as 7B chooses all sizes. The default learning rate falls as the hidden size grows.",
         _LANGUAGE,
     ),
     "hf": (

@@ -25,7 +25,11 @@ UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
 
 _CHECKED = Behavior(
-    checked_token_files=False, unlabeled_pretraining=False, adopted_day_order=False, allreduce_in_short_runs=False
+    checked_token_files=False,
+    unlabeled_pretraining=False,
+    adopted_day_order=False,
+    allreduce_in_short_runs=False,
+    suited_outer_settings=False,
 )
 _TYPED = replace(_CHECKED, spreadsheet_notation=False, checked_tables=False)
 _UNTYPED = replace(_TYPED, typed_columns=False)

@@ -33,6 +33,7 @@ from anabranch.experiments.comparison.terms import (
     parse_candidates,
     to_shared_arguments,
 )
+from anabranch.optim.settings import ADAMS
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.cluster.toml import with_saved_prices
 from anabranch.strategies.declaration import exchange_of
@@ -236,7 +237,7 @@ def _choose_first_rate(setup: Setup, candidate: Candidate, run: ResolvedRun) -> 
         return None
     if function_rate:
         return function_rate
-    if rate != Config().training.learning_rate or run.config.training.optimizer not in ("adam", "adamw"):
+    if rate != Config().training.learning_rate or run.config.training.optimizer not in ADAMS:
         return None  # The default suits SGD, or it is the model's own.
     return _ADAM_RATE if run.model.is_built_in or _count_parameters(run) < SMALL_MODULE else _FINETUNING_RATE
 
@@ -248,9 +249,13 @@ def _make_candidates(
     counts_steps = training.max_steps is not None or bool(inputs and inputs.scheduler)
     synchronous = counts_steps or training.eval_every or training.warm_up_steps or (inputs and inputs.optimizer)
     # The optimizer of language models needs a server rank in asynchronous training.
-    has_adam = config.model.description.is_language_model and training.optimizer in ("adam", "adamw")
+    has_adam = config.model.description.is_language_model and training.optimizer in ADAMS
     needs_server = has_adam and config.parallel.server == Config().parallel.server
-    if isinstance(strategies, str) and strategies == STRATEGIES and (synchronous or needs_server):
+    if (
+        isinstance(strategies, str)
+        and strategies == STRATEGIES
+        and (synchronous or needs_server or training.optimizer == "muon")
+    ):
         strategies = SYNCHRONOUS_STRATEGIES
     baseline, *others = parse_candidates(strategies, config.parallel.workers)
     if not counts_steps:

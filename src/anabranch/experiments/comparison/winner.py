@@ -10,12 +10,14 @@ from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
 from anabranch.experiments.comparison.terms import Candidate, make_final_run
 from anabranch.optim import DEFAULT_RULE
+from anabranch.optim.settings import BETA_2, DECAYING
 from anabranch.strategies.declaration import rule_of
 from anabranch.strategies.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, Config
+from anabranch.training.outer_settings import OUTER_OPTIONS
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue
 from anabranch.utils.notices import notice
@@ -32,7 +34,7 @@ _LEFT_OUT = frozenset(("model", "strategy", *_DATA, *_EXAMPLES, *_LENGTH, *_OUTP
 """The options that the caller of `fit` chooses. Every other option, including any future one, is passed on."""
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps")
-_RULE = frozenset(field.name for field in dataclasses.fields(DEFAULT_RULE)) - {"steps"} | {"optimizer"}
+_RULE = frozenset(field.name for field in dataclasses.fields(DEFAULT_RULE)) - {"steps"} | {"optimizer", "beta2"}
 _UNSET = (DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue)
 
 
@@ -69,8 +71,10 @@ def _describe_optimizer(run: ResolvedRun) -> str:
         has_early = rule.early_epochs and rule.early_momentum != rule.momentum
         early = f" ({rule.early_momentum:g} until epoch {rule.early_epochs})" if has_early else ""
         parts.append(f"{'Nesterov ' * rule.nesterov}momentum {rule.momentum:g}{early}")
-    if rule.name == "adamw" and not has_function:
+    if rule.name in DECAYING and not has_function:
         parts.append(f"weight decay {rule.weight_decay:g}")
+    if rule.beta_2 != BETA_2 and not has_function:
+        parts.append(f"beta2 {rule.beta_2:g}")
     parts.append("no clipping" if rule.clip_norm is None else f"clipping at norm {rule.clip_norm:.3g}")
     if run.user_objects.scheduler is not None:
         parts.append("your scheduler")
@@ -87,7 +91,7 @@ def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) 
     The hyperparameters have their resolved values. Options that follow from them, from the data or from the length of
     the run keep the `requested` ones, so that `fit` derives them again.
     """
-    strategy_options = run.config.parallel.explicit_strategy_options().keys() - {"warm_start"}
+    strategy_options = run.config.parallel.explicit_strategy_options().keys() - {"warm_start", *OUTER_OPTIONS}
     hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options() | {"steps"}
     general, of_model = Config(), get_model_defaults(requested)
     options = {}

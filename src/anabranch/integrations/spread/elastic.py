@@ -75,9 +75,10 @@ class ElasticOptions:
         describe_strategy(strategy, self._option, may_be_fixed=not self.survive)
         if catalogue.name_of(strategy) == "allreduce":
             check_fixed_options(self.min_replicas, self.deadline)
-        elif len(optimizers) > 1:
+        elif len(optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
-                f"{self._option} works with one optimizer, but got {len(optimizers)}. Use parameter groups."
+                f"With {self._option}, proximal works with one optimizer, but got {len(optimizers)}. Use parameter "
+                "groups, or remove proximal."
             )
         if backend == "mpi" or allreduce == "native":
             conflict = "backend='mpi'" if backend == "mpi" else "allreduce='native'"

@@ -106,7 +106,8 @@ def spread(
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
             at least float32, except that NCCL averages the gradients of "allreduce" in their own dtypes.
         optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
-            disjoint parameters, each of which runs the strategy on its own parameters.
+            disjoint parameters, each of which runs the strategy on its own parameters. If sites may fail and join, they
+            run it together, and a step ends once each of them has stepped.
         strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
             (local SGD), "diloco" or "gossip". Options may follow it, as in "diloco --every 100". Or a strategy class,
             or an object without a `rule`, such as `DiLoCo(every=100)`.
@@ -289,9 +290,11 @@ class Spread:
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
         with torch.no_grad():
+            # Sites agree on one sequence of rounds, so there all optimizers share a runner.
+            groups = group_parameters(module, setup.optimizers[:1] if sites else setup.optimizers)
             self._groups = [
                 RunnerGroup(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
-                for number, parameters in enumerate(group_parameters(module, setup.optimizers))
+                for number, parameters in enumerate(groups)
             ]
         self._runners = [runner for group in self._groups for runner in group.runners]
         self._sharded = [] if site is None else self._describe_sharded_states(site)
@@ -430,7 +433,7 @@ class Spread:
             scaler: The loop's `GradScaler`, if it has one. Call its `unscale_` first.
         """
         selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
-        for group, candidate in zip(self._groups, self._setup.optimizers, strict=True):
+        for group, candidate in zip(self._groups, self._setup.optimizers, strict=False):
             for runner in group.runners if candidate in selected and not self._finished else ():
                 runner.average_gradients(scaler)
 
@@ -494,7 +497,7 @@ class Spread:
     def _make_header(self) -> Tensor:
         """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
         version = STATE_FORMAT if self._site else _UNSHARDED_FORMAT
-        fields = {"format": version, "strategy": self._name, "optimizers": len(self._groups)}
+        fields = {"format": version, "strategy": self._name, "optimizers": len(self._setup.optimizers)}
         text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
         header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
         return pad_json(header, len(extra_state.encode(_HEADER, fields)))
@@ -510,10 +513,11 @@ class Spread:
                 f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
                 "Anabranch."
             )
-        if header and (header["strategy"], header["optimizers"]) != (self._name, len(self._groups)):
+        optimizers = len(self._setup.optimizers)
+        if header and (header["strategy"], header["optimizers"]) != (self._name, optimizers):
             raise UsageError(
                 f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
-                f"but this loop uses {self._name} and {len(self._groups)}. Resume with the same strategy and "
+                f"but this loop uses {self._name} and {optimizers}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
         if (header.get("format") == STATE_FORMAT) != bool(self._site):

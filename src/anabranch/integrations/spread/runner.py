@@ -112,7 +112,8 @@ class Runner:
     """Driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
 
     `number` is the index of that optimizer in `setup.optimizers`. `covered` are those of its parameters that have this
-    runner or another. Construction is collective.
+    runner or another. If sites may fail and join, one runner serves all optimizers, and its step lasts from the first
+    of their steps to the last. Construction is collective.
     """
 
     def __init__(
@@ -126,6 +127,8 @@ class Runner:
     ) -> None:
         self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
         self._optimizer = setup.optimizers[number]
+        self._optimizers = setup.optimizers if setup.sites else [self._optimizer]
+        self._stepped: set[Optimizer] = set()
         self._built_in = bool(catalogue.name_of(strategy))
         self._capabilities = capabilities = capabilities_of(strategy)
         device = next(iter(parameters.values())).device
@@ -203,9 +206,10 @@ class Runner:
     def hooked(self) -> Iterator[None]:
         """Install the hooks on the optimizer's steps for the duration of the context."""
         with ExitStack() as stack:
-            stack.enter_context(self._optimizer.register_step_pre_hook(self._on_step))
-            stack.enter_context(self._optimizer.register_step_post_hook(self._on_step_end))
-            stack.enter_context(watching_scaler(self._optimizer, self._on_scaler_step))
+            for optimizer in self._optimizers:
+                stack.enter_context(optimizer.register_step_pre_hook(self._on_step))
+                stack.enter_context(optimizer.register_step_post_hook(self._on_step_end))
+                stack.enter_context(watching_scaler(optimizer, self._on_scaler_step))
             if self._loop.in_place:
                 stack.enter_context(self._loop.gradients.capturing())
             if self._early:
@@ -401,18 +405,21 @@ class Runner:
         with self._setup.guard():
             if self._early:
                 self._early.scaler = step.scaler
-            self._begin_step(overflow=step.unscale())
-            if self._loop.overflow:
+            overflow = step.unscale()
+            if not self._stepped:
+                self._begin_step(overflow=overflow)
+                overflow = self._loop.overflow
+            if overflow:
                 step.report_overflow()
-            self._prepared = step.fused or not self._loop.overflow
+            self._prepared = step.fused or not overflow
             if not self._prepared:  # the scaler will not call the optimizer, but the round must count this step
-                self._end_step()
+                self._count_step(step.optimizer)
 
-    def _on_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _on_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         prepared, self._prepared = self._prepared, False
         if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
             return None
-        if is_creating_state(self._optimizer):
+        if is_creating_state(optimizer):
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
@@ -436,8 +443,19 @@ class Runner:
 
         return args[:1], kwargs | {"closure": evaluate}
 
-    def _on_step_end(self, *_: object) -> None:
+    def _on_step_end(self, optimizer: Optimizer, *_: object) -> None:
         with self._setup.guard():
+            self._count_step(optimizer)
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        """Note that `optimizer` has stepped, and end the strategy's step once all have."""
+        if not self._loop.updating:
+            return
+        if len(self._optimizers) > 1:
+            self.flat.freeze_among([p for group in optimizer.param_groups for p in group["params"]])
+        self._stepped.add(optimizer)
+        if len(self._stepped) == len(self._optimizers):
+            self._stepped.clear()
             self._end_step()
 
     def _begin_step(self, *, overflow: bool = False) -> None:
@@ -446,7 +464,7 @@ class Runner:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         self._check_parameters()
         self._plan_step()
-        self.flat.pull(values=self._needs_weights)
+        self._pull_for_step()
         self._inspect(self.edits)
         if not self.steps:
             self._restart_if_edited()
@@ -464,6 +482,10 @@ class Runner:
         length, epoch = exchange.round_length, self._setup.steps_per_epoch
         self._is_exchange_step = isinstance(length, int) and step >= length and step % length in exchange.weight_steps
         self._is_local_step = not (self._is_exchange_step or (epoch is not None and step % epoch == 0) or step == 1)
+
+    def _pull_for_step(self) -> None:
+        # A GAN freezes each network during the other's step. With both in this runner, `_count_step` looks instead.
+        self.flat.pull(freeze=len(self._optimizers) == 1, values=self._needs_weights)
 
     def _push_if_needed(self) -> None:
         if self._needs_weights:
@@ -497,9 +519,7 @@ class Runner:
 
     def _end_step(self) -> None:
         """After the user's optimizer step, run the strategy until it requests the next batch."""
-        if not self._loop.updating:
-            return
-        self.flat.pull(values=self._needs_weights)
+        self._pull_for_step()
         self.edits.record_step()
         self._reject_loaded_weights()
         if (
@@ -675,7 +695,7 @@ class Runner:
             )
 
     def _iter_optimized(self) -> Iterator[Tensor]:
-        return (p for group in self._optimizer.param_groups for p in group["params"])
+        return (p for optimizer in self._optimizers for group in optimizer.param_groups for p in group["params"])
 
 
 def keeps_dtype(strategy: Strategy, comm: Communicator, device: torch.device) -> bool:

@@ -110,7 +110,11 @@ def iter_scored_batches(network: nn.Module, loss: ModelLoss, batches: Iterable[B
         with torch.no_grad():
             output, y = call_module(network, batch, loss), batch.y
         count = len(batch)
-        if y is not None and _is_sequence(y) and (_has_token_logits(output, y) or _is_language_model(network, output)):
+        if y is not None and loss.omits_logits:
+            shift, count = 1, int((y[:, 1:] != IGNORED_LABEL).sum())
+        elif (
+            y is not None and _is_sequence(y) and (_has_token_logits(output, y) or _is_language_model(network, output))
+        ):
             shift = _find_shift(network, loss, batch, output) if shift is None else shift
             count = int((y[:, shift:] != IGNORED_LABEL).sum())
         elif y is not None and y.ndim == 1 and y.dtype == torch.int64:
@@ -126,7 +130,8 @@ def _measure_model_loss(
     for scored in iter_scored_batches(network, loss, batches):
         value = float(loss(scored.output, scored.targets).detach())
         mean.add(value, counter.count(scored.targets) if counter else scored.count)
-        if scored.shift is not None and scored.targets is not None and _is_language_model(network, scored.output):
+        is_language_model = loss.omits_logits or _is_language_model(network, scored.output)
+        if scored.shift is not None and scored.targets is not None and is_language_model:
             if _has_token_logits(scored.output, scored.targets):
                 entropy.add(*_compute_token_entropy(logits_of(scored.output), scored.targets, scored.shift, counter))
             else:  # The logits include a learned prompt, or the model returns only the loss.

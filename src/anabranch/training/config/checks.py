@@ -5,10 +5,12 @@ from typing import Literal, get_args
 from anabranch.comm.membership.board import Coordinator
 from anabranch.comm.membership.member import check_fixed_options, check_site_options
 from anabranch.errors import UsageError, flag
+from anabranch.models.compiling import check_compiler
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
 from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
+from anabranch.optim.settings import ADAMS, DECAYING
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
@@ -28,6 +30,7 @@ Need = Literal[
     "contrastive",
     "activation",
     "mlp",
+    "adam",
     "adamw",
     "optimizer",
     "parameter server",
@@ -52,6 +55,8 @@ def check_before_launch(config: Config) -> None:
     if config.parallel.cut == "fsdp":
         _check_fsdp(config)
     _check_join(config)
+    _check_muon(config)
+    _check_compile(config)
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
             f"{flag('survive')} requires a synchronous strategy, but this run uses an asynchronous one. Remove it. To "
@@ -70,14 +75,16 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     """
     name, options = config.parallel.strategy, config.training
     PhaseOptions.of(options).check_momentum()
-    if options.decay != "all" and options.optimizer != "adamw":
+    if options.decay != "all" and options.optimizer not in DECAYING:
         raise UsageError(
-            f"{flag('decay', options.decay)} requires the adamw optimizer, not {options.optimizer}. Remove "
+            f"{flag('decay', options.decay)} requires the adamw optimizer or muon, not {options.optimizer}. Remove "
             f"{flag('decay')}: {options.optimizer} already excludes biases from weight decay ({flag('penalty')})."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
     _check_join(config)
+    _check_muon(config)
+    _check_compile(config)
     if config.parallel.join is not None:
         describe_strategy(strategy, "join")
     if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
@@ -182,8 +189,10 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
             return format_unused(f"an MLP or a CNN with a configurable activation, but the model is {model}")
         case "mlp" if model.kind != "mlp":
             return format_unused(f"an MLP, but the model is {model}")
-        case "adamw" if config.training.optimizer != "adamw":
-            return format_unused(f"{flag('optimizer')} adamw")
+        case "adam" if config.training.optimizer not in ADAMS:
+            return format_unused(f"{flag('optimizer')} adam, adamw and muon")
+        case "adamw" if config.training.optimizer not in DECAYING:
+            return format_unused(f"{flag('optimizer')} adamw and muon")
         case "optimizer" if not config.capabilities().ruled:
             return format_unused(f"strategies that use an optimizer, and {strategy_flag} does not")
         case "parameter server" if config.layout.hosting is None:
@@ -293,6 +302,35 @@ def _check_parallelism(config: Config) -> None:
         check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
     if config.model.description.kind == "dbn" and parallel.cut != "units":
         raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('cut', parallel.cut)}.")
+
+
+def _check_muon(config: Config) -> None:
+    """Reject Muon where no process has whole matrices to update, or can gather them."""
+    if "muon" not in (config.training.optimizer, config.finetuning.finetune_optimizer):
+        return
+    parallel, capabilities = config.parallel, config.capabilities()
+    has_other_steps = capabilities.asynchronous or capabilities.parts is not None or capabilities.minimises
+    conflicts = {
+        "a DBN": config.model.description.kind == "dbn",
+        f"{flag('strategy')} {parallel.strategy}": has_other_steps,
+        flag("cut", parallel.cut): parallel.split != 1 and parallel.cut != "fsdp",
+    }
+    if conflict := next((name for name, applies in conflicts.items() if applies), None):
+        raise UsageError(
+            f"Muon cannot be combined with {conflict}. It needs synchronous workers that each step a whole network, "
+            f"which FSDP may shard. Use {flag('optimizer', 'adamw')}."
+        )
+
+
+def _check_compile(config: Config) -> None:
+    if not config.parallel.compile:
+        return
+    if config.model.description.is_built_in or (config.parallel.split != 1 and config.parallel.cut != "fsdp"):
+        raise UsageError(
+            f"{flag('compile')} applies only to a language model or a custom module, which only FSDP may shard. "
+            "Remove it."
+        )
+    check_compiler()
 
 
 def _check_join(config: Config) -> None:

@@ -45,6 +45,7 @@ from dataclasses import dataclass, field
 
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.optim import RuleName
+from anabranch.optim.settings import ADAMS
 from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
@@ -70,7 +71,7 @@ _MOMENTUM = 0.9  # Hinton's guide, section 9
 _VARIANCE_MOMENTUM = 0.5  # For an RBM that learns its variances.
 _CLIP_NORM, _CNN_CLIP_NORM = 1.0, 5.0
 _VARIANCE_CLIP_NORM = 100.0  # At the default rate of 0.01, a step changes a log-variance by at most 1.
-_RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # SGD uses about 0.1.
+_RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "muon": 0.001, "adagrad": 0.02}  # SGD: about 0.1
 _SIGMOID_FACTOR = 4  # Multiplies the learning rate, because the slope of a sigmoid is at most 1/4.
 _ASYNC_WORKERS = 10  # Number of asynchronous workers that the base learning rate suits.
 _MAX_ASYNC_FACTOR = 3.0  # With fewer asynchronous workers, the rate is raised by at most this factor.
@@ -149,7 +150,7 @@ class Heuristics:
     def _adam_factor(self, rule: RuleName) -> float:
         """Return the multiplier that raises Adam's default learning rate when epochs are short, otherwise 1."""
         applies = self.entry.ruled and (self.sigmoid or self.pretrained or self.small_module)
-        return self._short_epoch_factor() if applies and rule in ("adam", "adamw") else 1
+        return self._short_epoch_factor() if applies and rule in ADAMS else 1
 
     def _short_epoch_factor(self) -> float:
         """Return the learning rate multiplier (at least 1) that compensates for having few steps per epoch.

@@ -242,6 +242,8 @@ class _Processes:
     """Number of microbatches per minibatch, for --parallelism pipeline."""
     recompute: bool = option(False, needs=["no parts"], timing=True)
     """Recompute activations in the backward pass instead of storing them, to save memory."""
+    compile: bool = option(False, resumable=True)
+    """Compile each repeated block of the model with torch.compile. It needs a C++ compiler, and a slow first step."""
 
     @property
     def model_parallel_size(self) -> int:

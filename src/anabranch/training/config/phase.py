@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
+from anabranch.optim.settings import BETA_2
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.stopping import UNTIL_END, BySteps
@@ -55,6 +56,7 @@ class PhaseOptions:
     max_steps: int | None = None
     warm_up_steps: int = 0
     eval_every: int | None = None
+    beta2: float = BETA_2
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
@@ -125,6 +127,7 @@ class PhaseOptions:
             self.early_epochs,
             self.schedule,
             self.epoch_limit,
+            beta_2=self.beta2,
             clip_norm=None if self.clip_norm == inf else self.clip_norm,
             warm_up=self.warm_up,
             decay=self.decay,

@@ -4,7 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from anabranch.errors import flag, spell_options
+from anabranch.errors import flag
 from anabranch.strategies.catalogue import CATALOGUE
 from anabranch.training.config.defaults import (
     DEFAULT_BATCH_SIZE,
@@ -24,8 +24,8 @@ from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.training.config.tables import ReplacedOptimizer
 from anabranch.utils.fields import DefaultFloat, DefaultStr
-from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
-from anabranch.utils.status import logger
+from anabranch.utils.formatting import format_count
+from anabranch.utils.status import log_wrapped
 
 SITE_CHECKPOINT_SECONDS = 300
 """The default interval of a site. Each checkpoint waits for the transfer in flight, and so holds up the other sites."""
@@ -55,8 +55,7 @@ def resolve_strategy(config: Config, examples: int) -> Config:
         f"Using {SHORT_RUN_STRATEGY}, because training ends within its first epoch, and averaging would synchronize "
         f"the workers only once. For local steps, pass {flag('every', 16)}."
     )
-    for line in wrap_lines(spell_options(message), COLUMNS):
-        logger.info(line)
+    log_wrapped(message)
     return config.with_options(strategy=SHORT_RUN_STRATEGY)
 
 

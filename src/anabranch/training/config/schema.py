@@ -23,6 +23,7 @@ from anabranch.objectives import Outputs
 from anabranch.objectives.base import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
+from anabranch.optim.settings import BETA_2
 from anabranch.strategies.catalogue import Options, find
 from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
@@ -192,7 +193,8 @@ class TrainingOptions:
     Small datasets get 1/64 of each worker's examples.
     The minimum is 20 in total per synchronous step, or 5 for a worker that takes local steps."""
     optimizer: RuleName = option("sgd", needs=["optimizer"])
-    """Optimizer, as in torch.optim. adamw uses --weight-decay."""
+    """Optimizer, as in torch.optim. adamw and muon use --weight-decay.
+    muon: Muon for the hidden matrices, and AdamW at the same learning rate for all other parameters."""
     learning_rate: float = option(DefaultFloat(0.1), needs=["optimizer"])
     """Initial learning rate. Default: chosen by --defaults. Alias: --lr."""
     steps: Annotated[DefaultsMode, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
@@ -208,7 +210,8 @@ class TrainingOptions:
     early_epochs: int = 5
     """Number of initial epochs that use --early-momentum."""
     schedule: Schedule = option("constant", needs=["optimizer"])
-    """Learning rate schedule over the epochs, or over the steps with --max-steps or --warm-up-steps."""
+    """Learning rate schedule over the epochs, or over the steps with --max-steps or --warm-up-steps.
+    wsd: constant, with a linear decay to zero in the last fifth."""
     warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = option(0, needs=["optimizer"])
     """Number of epochs of linear learning rate warm-up before --schedule starts."""
     warm_up_steps: Annotated[int, tyro.conf.arg(metavar="STEPS")] = option(0, needs=["optimizer", "steps"], least=0)
@@ -224,6 +227,8 @@ class TrainingOptions:
     weights: skip parameters with fewer than two dimensions, such as biases and normalization layers."""
     weight_decay: float = option(WEIGHT_DECAY, needs=["adamw"])
     """Weight decay of AdamW. Each update shrinks a parameter by this fraction times the learning rate."""
+    beta2: float = option(BETA_2, needs=["adam"])
+    """Decay rate of the second moment in Adam and AdamW. Language models commonly use 0.95 to 0.99."""
     weight_cost: float = option(0.0002, needs=["dbn"])
     """L2 penalty on RBM weights."""
     penalty: float = 0.0

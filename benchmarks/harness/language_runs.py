@@ -1,0 +1,164 @@
+"""Runs of a small language model on Python's library: with `fit`, and in a plain loop under DDP or torchft."""
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+import anabranch
+from anabranch.experiments.papers.douillard.trials import load_stdlib_corpus
+from anabranch.models.llama import Transformer, TransformerShape
+from anabranch.optim.muon import orthogonalize
+from harness.torchft_site import join_torchft
+
+BETA_2, WEIGHT_DECAY, HELD_OUT_TOKENS = 0.99, 0.01, 1 << 16
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run with a complete schedule. `strategy` is ours, or the one of ours that has the peer's arithmetic."""
+
+    model: str
+    batch: int
+    library: str
+    strategy: str
+    sites: int
+    optimizer: str
+    rate: float
+    steps: int = 0
+    seed: int = 0
+    split: str = "test"
+
+    @property
+    def shape(self) -> TransformerShape:
+        return TransformerShape.parse(self.model)
+
+    def get_option(self, name: str, default: float = 0) -> float:
+        words = self.strategy.split()
+        return float(words[words.index(f"--{name}") + 1]) if f"--{name}" in words else default
+
+
+def cut_windows(split: str, length: int) -> Tensor:
+    text = load_stdlib_corpus(split)
+    return text[: len(text) // length * length].view(-1, length)
+
+
+def sample_held_out(run: Run) -> Tensor:
+    windows = cut_windows(run.split, run.shape.sequence_length)
+    return windows[np.linspace(0, len(windows) - 1, HELD_OUT_TOKENS // windows.shape[1]).astype(int)]
+
+
+class _Clock(anabranch.Callback):
+    def __init__(self) -> None:
+        self.times: list[float] = []
+
+    def on_step(self, *_: object) -> None:
+        self.times.append(time.monotonic())
+
+
+def train_with_fit(run: Run, **placement: Any) -> tuple[float, list[float]]:
+    """Return the held-out loss, and the time at the end of each step."""
+    clock = _Clock()
+    result = anabranch.fit(
+        run.model,
+        load_stdlib_corpus("train").numpy(),
+        test=sample_held_out(run).flatten().numpy(),
+        strategy=f"{run.strategy} --beta2 {BETA_2}",
+        optimizer=run.optimizer,
+        learning_rate=run.rate,
+        weight_decay=WEIGHT_DECAY,
+        decay="weights",
+        schedule="wsd",
+        warm_up_steps=run.steps // 20,
+        clip_norm=1,
+        max_steps=run.steps,
+        batch_size=run.batch,
+        seed=run.seed,
+        threads=1,
+        progress=False,
+        callbacks=clock,
+        **placement,
+    )
+    return result.test_loss, clock.times
+
+
+class Muon(torch.optim.Optimizer):
+    """torch's Muon, but with our iteration in float32. Its own in bfloat16 would slow the peers on most CPUs."""
+
+    def __init__(self, matrices: list[nn.Parameter], rate: float) -> None:
+        super().__init__(matrices, {"lr": rate})
+
+    @torch.no_grad()
+    def step(self) -> None:
+        rate = self.param_groups[0]["lr"]
+        for matrix in self.param_groups[0]["params"]:
+            momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix)).lerp_(matrix.grad, 0.05)
+            update = orthogonalize(matrix.grad.lerp(momentum, 0.95))
+            matrix.mul_(1 - rate * WEIGHT_DECAY).add_(update, alpha=-0.2 * math.sqrt(max(matrix.shape)) * rate)
+
+
+def _make_optimizers(model: Transformer, run: Run) -> list[torch.optim.Optimizer]:
+    hidden = [p for p in model.model.layers.parameters() if p.ndim == 2 and run.optimizer == "muon"]
+    others = [p for p in model.parameters() if not any(p is matrix for matrix in hidden)]
+    groups = [
+        {"params": [p for p in others if p.ndim == 2], "weight_decay": WEIGHT_DECAY},
+        {"params": [p for p in others if p.ndim < 2], "weight_decay": 0.0},
+    ]
+    adamw = torch.optim.AdamW(groups, run.rate, (0.9, BETA_2), fused=True)
+    return [Muon(hidden, run.rate), adamw] if hidden else [adamw]
+
+
+def _iter_rate_factors(steps: int) -> Iterator[float]:
+    warm_up = steps // 20
+    for step in range(steps):
+        yield step / warm_up if step < warm_up else min(1, (steps - step) / (0.2 * (steps - warm_up)))
+
+
+def train_with_peer(run: Run, site: int, address: str) -> tuple[float, list[float]]:
+    """Like `train_with_fit`, as one site. `address` is that of DDP's first rank, or of torchft's lighthouse."""
+    torch.manual_seed(run.seed)
+    model = wrapped = Transformer(run.shape)
+    optimizers, times = _make_optimizers(model, run), []
+    windows = cut_windows("train", run.shape.sequence_length)[site :: run.sites]
+    order = torch.cat([torch.randperm(len(windows)) for _ in range(1 + run.steps * run.batch // len(windows))])
+    with ExitStack() as stack:
+        if run.library == "DDP":
+            dist.init_process_group("gloo", f"tcp://{address}", rank=site, world_size=run.sites)
+            wrapped = DistributedDataParallel(model, gradient_as_bucket_view=True, bucket_cap_mb=1)
+            wrapped.register_comm_hook(None, fp16_compress_hook)
+        else:
+            options = {name: run.get_option(name) for name in ("outer-learning-rate", "outer-momentum", "delay")}
+            job = join_torchft(
+                model,
+                optimizers[-1],  # torchft counts the steps of one optimizer, so that one steps last.
+                int(run.get_option("every")),
+                f"http://{address}",
+                str(site),
+                run.sites,
+                outer=(options["outer-learning-rate"], options["outer-momentum"]),
+                delay=int(options["delay"]),
+            )
+            stack.enter_context(job)
+        for factor, rows in zip(_iter_rate_factors(run.steps), order.split(run.batch), strict=False):
+            tokens = windows[rows].long()
+            model.zero_grad()
+            wrapped(tokens, tokens)["loss"].backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
+            for optimizer in optimizers:
+                for group in optimizer.param_groups:
+                    group["lr"] = factor * run.rate
+                optimizer.step()
+            times.append(time.monotonic())
+        with torch.no_grad():
+            batches = sample_held_out(run).long().split(run.batch)
+            loss = sum(float(model(x, x)["loss"]) * len(x) for x in batches) / sum(map(len, batches))
+    return loss, times

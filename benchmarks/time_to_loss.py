@@ -1,0 +1,310 @@
+"""Measure how soon one site, DDP, torchft and Anabranch reach one test loss over a slow link. Requires root.
+
+    python benchmarks/time_to_loss.py --rig FOLDER --out FOLDER            # hours; it continues if it is stopped
+    python benchmarks/time_to_loss.py --rig FOLDER --out FOLDER --quick    # no tuning, shorter runs, no real run
+
+A transformer of a million weights learns the bytes of Python's library, on two hosts with one core each. The target is
+the test loss of one site with Muon after `--steps` steps.
+
+1. Each variant of a contender runs for three rounds on the hosts, which gives its seconds per step.
+2. Each contender tries three learning rates, and then its variants at the best, for equal times. These runs are
+   simulated, have the seed 1, and are scored on the validation set. DDP and torchft are simulated by our strategy that
+   has their arithmetic.
+3. With the seed 0, the best variant runs for several lengths, each with a complete schedule, until two of them enclose
+   the target. The steps to the target are interpolated between their logarithms.
+4. The fastest of ours and of torchft's each run on the hosts for that many steps.
+"""
+
+import argparse
+import json
+import math
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from harness.environments import install_torchft
+from harness.language_runs import Run, train_with_fit, train_with_peer
+from harness.sites import Hosts, open_hosts, wait_until
+
+MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
+ALONE, OURS = "one site", "Anabranch"
+RATES = {"adamw": (0.003, 0.0015, 0.006), "muon": (0.01, 0.005, 0.02)}
+"""The learning rates that are tried. `--quick` takes the first, and also the first variant."""
+_TORCHFT = "streaming-diloco --compress none --fragments 1 --mixing {} --every {} --delay {} {}"
+_MILD, _PLAIN = "--outer-learning-rate 0.8 --outer-momentum 0.5", "--outer-learning-rate 1 --outer-momentum 0.2"
+VARIANTS = {
+    ALONE: ("allreduce",),
+    "DDP": ("allreduce --compress fp16",),
+    "torchft": (
+        _TORCHFT.format(0, 30, 0, _PLAIN),
+        _TORCHFT.format(0, 30, 0, _MILD),
+        _TORCHFT.format(0.5, 30, 12, _PLAIN),
+        _TORCHFT.format(0.5, 16, 12, _MILD),
+    ),
+    OURS: (
+        "streaming-diloco --every 8 --fragments 2 --delay 3",
+        "streaming-diloco --every 4 --fragments 1 --delay 3",
+        "streaming-diloco --every 16 --fragments 4 --delay 3",
+        "diloco --every 10 --compress fp4",
+    ),
+}
+_GROWTH, _MAX_LENGTHS, _FIRST_STEPS = 1.35, 7, 2
+
+
+class Results:
+    """The figures measured so far, which are kept in a file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._lock = path, threading.Lock()
+        self._values = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+
+    def get(self, kind: str, run: Run, measure: Callable[[], Any]) -> Any:
+        if (key := f"{kind} {run}") not in self._values:
+            value = measure()
+            with self._lock:
+                self._values[key] = value
+                self._path.write_text(json.dumps(self._values, indent=1), encoding="utf-8")
+                print(f"{kind}: {describe(run)}, rate {run.rate}, {run.steps} steps: {value}", flush=True)
+        return self._values[key]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A contender's best variant, its loss after runs of several lengths, and its steps to the target."""
+
+    run: Run
+    step_seconds: float
+    losses: dict[int, float]
+    steps: float
+
+    @property
+    def seconds(self) -> float:
+        return self.steps * self.step_seconds
+
+
+def describe(run: Run) -> str:
+    return f"{run.library}, {run.optimizer}" + f" (`{run.strategy}`)" * (len(VARIANTS[run.library]) > 1)
+
+
+def simulate(run: Run) -> float:
+    torch.set_num_threads(1)
+    return train_with_fit(run, workers=run.sites)[0]
+
+
+def train_site(run: Run, site: int, hosts: Hosts) -> None:
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[site % len(cores)]})
+    if run.library == ALONE:
+        result = train_with_fit(run)
+    elif run.library == OURS:
+        result = train_with_fit(run, join=hosts.coordinator, site=f"{site}/{run.sites}", min_replicas=run.sites)
+    else:
+        result = train_with_peer(
+            run, site, f"{hosts.get_address(0)}:29500" if run.library == "DDP" else hosts.coordinator
+        )
+    (hosts.folder / f"{site}.json").write_text(json.dumps(result), encoding="utf-8")
+
+
+def host_lighthouse(hosts: Hosts) -> None:
+    from torchft.coordination import LighthouseServer
+
+    _server = LighthouseServer(hosts.coordinator, 2, quorum_tick_ms=10)
+    signal.pause()
+
+
+def run_on_hosts(run: Run, options: argparse.Namespace) -> tuple[float, list[float]]:
+    """Return the first site's loss, and the times at which its steps ended. The second host has the coordinator."""
+    with open_hosts(2, options.rig, options.mbit, options.delay_ms) as hosts:
+        if run.library == "torchft":
+            hosts.start(1, "log", partial(host_lighthouse, hosts))
+            time.sleep(2)
+        elif run.library == OURS:
+            hosts.start_coordinator()
+        running = {hosts.start(site, "log", partial(train_site, run, site, hosts)) for site in range(run.sites)}
+
+        def has_ended() -> bool:
+            time.sleep(0.5)
+            codes = {process: hosts.poll(process) for process in running}
+            running.difference_update(process for process, code in codes.items() if code is not None)
+            return not running or any(codes.values())
+
+        wait_until(has_ended, 300 + 10 * run.steps)
+        if not (hosts.folder / "0.json").exists():
+            raise SystemExit(f"{describe(run)} failed:\n{(hosts.folder / 'log.log').read_text(encoding='utf-8')}")
+        return json.loads((hosts.folder / "0.json").read_text(encoding="utf-8"))
+
+
+def time_step(run: Run, options: argparse.Namespace) -> float:
+    """Return the mean seconds of a step in whole rounds, without the first round and the final exchange."""
+    period = int(run.get_option("every", 1))
+    first, length = period + _FIRST_STEPS, period * max(2, math.ceil(options.timed_steps / period))
+    times = run_on_hosts(replace(run, steps=first + length + 2), options)[1]
+    return (times[first + length] - times[first]) / length
+
+
+def confirm(run: Run, options: argparse.Namespace) -> tuple[float, float]:
+    """Return the loss and the seconds of a whole run on the hosts, without its start and its evaluation."""
+    loss, times = run_on_hosts(run, options)
+    return loss, (times[-1] - times[0]) * len(times) / (len(times) - 1)
+
+
+def interpolate_steps(losses: dict[int, float], target: float) -> float | None:
+    """Return the steps at which the loss first falls to `target`, or None if no two runs enclose it."""
+    for (short, high), (long, low) in pairwise(sorted(losses.items())):
+        if high > target >= low:
+            return short * (long / short) ** ((high - target) / (high - low))
+    return None
+
+
+def guess_steps(run: Run, options: argparse.Namespace) -> int:
+    factor = (2 if run.optimizer == "adamw" else 1) * (0.65 if run.sites > 1 else 1)
+    return complete_round(run, options.steps * factor)
+
+
+def complete_round(run: Run, steps: float) -> int:
+    """Round `steps` up, for torchft to the end of a round, because it does not synchronize after its last step."""
+    period = int(run.get_option("every")) if run.library == "torchft" else 1
+    return period * math.ceil(steps / period)
+
+
+def tune(
+    variants: Sequence[Run], seconds: dict[Run, float], score: Callable[[Run], float], options: argparse.Namespace
+) -> Run:
+    """Return the variant and the rate with the lowest validation loss after equal times."""
+    budget = guess_steps(variants[0], options) * seconds[variants[0]]
+
+    def validate(variant: Run, rate: float) -> float:
+        return score(replace(variant, rate=rate, steps=round(budget / seconds[variant]), seed=1, split="validation"))
+
+    rate = min(RATES[variants[0].optimizer], key=partial(validate, variants[0]))
+    return replace(min(variants, key=lambda variant: validate(variant, rate)), rate=rate)
+
+
+def find_steps(run: Run, target: float, first: int, score: Callable[[Run], float]) -> tuple[dict[int, float], float]:
+    """Return the loss by the length of the run, and the steps to `target`. They are infinite if it is not reached."""
+    losses, steps = {}, first
+    for _ in range(_MAX_LENGTHS):
+        losses[steps] = score(replace(run, steps=steps))
+        if losses[steps] == target:
+            return losses, steps
+        if found := interpolate_steps(losses, target):
+            return losses, found
+        steps = complete_round(run, max(losses) * _GROWTH if losses[steps] > target else min(losses) / _GROWTH)
+    return losses, math.inf if min(losses.values()) > target else min(losses)
+
+
+def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    figure = Figure((8, 4.5), layout="constrained")
+    axes = figure.subplots()
+    for outcome in outcomes:
+        run, (lengths, losses) = outcome.run, zip(*sorted(outcome.losses.items()), strict=True)
+        style = {"color": f"C{list(VARIANTS).index(run.library)}", "label": f"{run.library}, {run.optimizer}"}
+        times = [length * outcome.step_seconds for length in lengths]
+        axes.plot(times, losses, "o-" if run.optimizer == "muon" else "s--", **style)
+    axes.axhline(target, color="gray", linewidth=0.8, label="target")
+    axes.set(xscale="log", xlabel="seconds (each point is a whole run)", ylabel="test loss, nats per byte")
+    figure.legend(loc="outside right upper")
+    figure.savefig(path)
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rig", type=Path, help="Directory with the rig's scripts. Default: loopback, without limits.")
+    parser.add_argument("--out", type=Path, required=True, help="Directory for the results and the chart.")
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--steps", type=int, help="Default: 1,000, or 200 with --quick.")
+    parser.add_argument("--timed-steps", type=int, default=16, help="Least number of steps that are timed.")
+    parser.add_argument("--model", default=MODEL)
+    parser.add_argument("--batch-size", type=int, default=16)
+    parser.add_argument("--mbit", type=int, default=20)
+    parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
+    parser.add_argument("--libraries", nargs="+", default=list(VARIANTS)[1:], choices=list(VARIANTS)[1:])
+    options = parser.parse_args()
+    options.steps = options.steps or (200 if options.quick else 1000)
+    return options
+
+
+def list_contenders(options: argparse.Namespace) -> list[list[Run]]:
+    """Return the variants of each contender. The first contender sets the target."""
+    return [
+        [
+            Run(
+                options.model,
+                options.batch_size,
+                library,
+                strategy,
+                1 + (library != ALONE),
+                optimizer,
+                RATES[optimizer][0],
+            )
+            for strategy in VARIANTS[library][: 1 if options.quick else None]
+        ]
+        for library in (ALONE, *options.libraries)
+        for optimizer in ("muon", "adamw")
+        if not options.quick or optimizer == "muon" or library == ALONE
+    ]
+
+
+def main() -> int:
+    options = parse_options()
+    options.out.mkdir(parents=True, exist_ok=True)
+    if "torchft" in options.libraries:
+        sys.path.append(str(install_torchft()))
+    link = f"{options.mbit} Mbit/s and {options.delay_ms:g} ms" if options.rig else "loopback"
+    results, contenders = Results(options.out / "time_to_loss.json"), list_contenders(options)
+    seconds = {
+        run: results.get(f"seconds per step at {link}", run, partial(time_step, run, options))
+        for variants in contenders
+        for run in variants
+    }
+    with (
+        multiprocessing.get_context("fork").Pool(len(os.sched_getaffinity(0))) as pool,
+        ThreadPoolExecutor(8) as threads,
+    ):
+
+        def score(run: Run) -> float:
+            return results.get("loss", run, partial(pool.apply, simulate, [run]))
+
+        def choose(variants: list[Run]) -> Run:
+            return variants[0] if options.quick else tune(variants, seconds, score, options)
+
+        def measure(run: Run) -> Outcome:
+            step_seconds = seconds[replace(run, rate=RATES[run.optimizer][0])]
+            return Outcome(run, step_seconds, *find_steps(run, target, guess_steps(run, options), score))
+
+        runs = list(threads.map(choose, contenders))
+        target, *_ = threads.map(score, [replace(run, steps=guess_steps(run, options)) for run in runs])
+        outcomes = list(threads.map(measure, runs))
+
+    print(f"\n| to a test loss of {target:.3f} | rate | steps | seconds per step | seconds | speed-up |")
+    print("|---|" + "---:|" * 5)
+    for outcome in outcomes:
+        speed_up = outcomes[0].seconds / outcome.seconds
+        figures = f"{outcome.steps:,.0f} | {outcome.step_seconds:.3f} | {outcome.seconds:,.1f}"
+        print(f"| {describe(outcome.run)} | {outcome.run.rate} | {figures} | {speed_up:.2f} |")
+    draw(outcomes, target, options.out / "time_to_loss.png")
+    for library in () if options.quick else {OURS, "torchft"} & {*options.libraries}:
+        best = min((outcome for outcome in outcomes if outcome.run.library == library), key=lambda each: each.seconds)
+        if math.isfinite(best.steps):
+            run = replace(best.run, steps=complete_round(best.run, best.steps))
+            loss, duration = results.get(f"real run at {link}", run, partial(confirm, run, options))
+            print(f"On the hosts, {describe(run)} ended at {loss:.3f} after {run.steps:,} steps and {duration:,.1f} s.")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

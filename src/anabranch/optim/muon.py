@@ -1,0 +1,144 @@
+"""Muon: momentum that is orthogonalized for each hidden matrix, with AdamW for all other parameters.
+
+The algorithm is that of `torch.optim.Muon` with `adjust_lr_fn="match_rms_adamw"`. For a matrix W of m x n weights:
+
+    M ← μ M + (1 - μ) G                      μ = 0.95
+    O ← NewtonSchulz(μ M + (1 - μ) G)        Nesterov momentum, with all singular values brought close to 1
+    W ← W - η λ W - 0.2 √max(m, n) η O       the factor gives O the size of AdamW's updates, so both share η
+
+Deviations: torch iterates in bfloat16, which most CPUs only emulate, so here the CPU keeps the weights' precision. The
+state has AdamW's layout, with M as the first moment. That takes as much memory, but is saved and resharded like it.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.optim.clipping import NormFunction
+from anabranch.optim.factories import SchedulerFactory
+from anabranch.optim.flat import FlatOptimizer, Shapes
+from anabranch.optim.partition import divide_weights
+from anabranch.optim.settings import RuleSettings
+
+_MOMENTUM = 0.95
+_ITERATIONS, _EPSILON = 5, 1e-7
+_COEFFICIENTS = 3.4445, -4.7750, 2.0315
+_ADAMW_RMS = 0.2
+
+
+@dataclass(frozen=True)
+class HiddenMatrices:
+    """The parameters that Muon updates.
+
+    Attributes:
+        shapes: Full shape of each, by its index among the trained parameters.
+        parts: Communicator of the processes among which FSDP divides their rows, or None if this one has them all.
+    """
+
+    shapes: dict[int, torch.Size]
+    parts: Communicator | None = None
+
+
+def orthogonalize(matrix: Tensor) -> Tensor:
+    """Return a matrix with the singular vectors of `matrix`, and singular values near 1."""
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    x = matrix.to(_choose_dtype(matrix))
+    x = x.T if is_tall else x
+    x = x / x.norm().clamp(min=_EPSILON)
+    a, b, c = _COEFFICIENTS
+    for _ in range(_ITERATIONS):
+        gram = x @ x.T
+        x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+    return (x.T if is_tall else x).to(matrix.dtype)
+
+
+def _choose_dtype(matrix: Tensor) -> torch.dtype:
+    return matrix.dtype if matrix.is_cpu or matrix.dtype == torch.float64 else torch.bfloat16
+
+
+class Muon(FlatOptimizer):
+    """Muon for `matrices`, and AdamW for the rest. `FlatOptimizer` has the other arguments."""
+
+    def __init__(
+        self,
+        rule: RuleSettings,
+        weights: Tensor,
+        shapes: Shapes | None,
+        length: NormFunction | None,
+        matrices: HiddenMatrices,
+        scheduler: SchedulerFactory | None = None,
+    ) -> None:
+        super().__init__(replace(rule, name="adamw"), weights, shapes, length, scheduler)
+        self._matrices = matrices
+
+    def plan_slices(self, ranks: int, *, skips: bool) -> list[int] | None:  # noqa: ARG002
+        """Return the lengths of slices of whole parameters, or None if there are no similar ones."""
+        return divide_weights([shape.numel() for shape in self._shapes], ranks, "between aligned parameters")
+
+    def _make_trial(self, weights: Tensor) -> FlatOptimizer:
+        return Muon(self._rule, weights, self._shapes, self._length, self._matrices)
+
+    def _update(self, gradient: Tensor, skip: Sequence[int]) -> None:
+        shapes, parts = self._matrices.shapes, self._matrices.parts
+        if self._rule.decay == "weights":
+            self._decay_weights(skip)
+        self._step_each_parameter(gradient, {*skip, *shapes})
+
+        flat = self._weights, gradient, self._optimizer.state[self._weights]["exp_avg"]
+        weights, gradients, momenta = (torch.split(x, self._sizes) for x in flat)
+
+        def advance_momentum(index: int) -> Tensor:
+            momenta[index].lerp_(gradients[index], 1 - _MOMENTUM)
+            return gradients[index].lerp(momenta[index], _MOMENTUM).view(self._shapes[index])
+
+        def apply_update(index: int, update: Tensor) -> None:
+            matrix = weights[index].view(update.shape)
+            if self._rule.decay == "all":
+                matrix.mul_(1 - self.learning_rate * self._rule.weight_decay)
+            matrix.add_(update, alpha=-self.learning_rate * (_ADAMW_RMS * math.sqrt(max(shapes[index]))))
+
+        # In a sharded update, the matrices of the other ranks have the size 0 here.
+        indices = [index for index in shapes if index not in skip and (parts or self._sizes[index])]
+        if parts is None:
+            for index in indices:
+                apply_update(index, orthogonalize(advance_momentum(index)))
+            return
+        indices.sort(key=lambda index: shapes[index].numel())  # The processes of a turn should take equally long.
+        for start in range(0, len(indices), parts.size):
+            turn = indices[start : start + parts.size]
+            rows = [advance_momentum(index) for index in turn]
+            updates = _orthogonalize_sharded(parts, rows, [shapes[index] for index in turn])
+            for index, update in zip(turn, updates, strict=True):
+                apply_update(index, update)
+
+
+def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: Shapes) -> list[Tensor]:
+    """Orthogonalize matrices of which each process has some `rows`, and return those rows. Collective.
+
+    Process i receives all of matrix i and computes its result, so none holds more than one whole matrix.
+    """
+    # FSDP gives each process this many rows, until none are left.
+    heights = [-(-shape[0] // parts.size) for shape in shapes]
+    results = [torch.empty_like(own) for own in rows]
+    is_owner = parts.rank < len(rows)
+    whole = rows[0].new_empty(shapes[parts.rank] if is_owner else (0, 0))
+    pieces = torch.split(whole, heights[parts.rank]) if is_owner else ()
+
+    def exchange(outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> None:
+        """Send the i-th of `outgoing` to process i, and receive the i-th of `incoming` from it."""
+        requests = [parts.irecv(x.view(-1), peer) for peer, x in enumerate(incoming) if peer != parts.rank and len(x)]
+        requests += [parts.isend(x.view(-1), peer) for peer, x in enumerate(outgoing) if peer != parts.rank and len(x)]
+        if parts.rank < min(len(outgoing), len(incoming)):
+            incoming[parts.rank].copy_(outgoing[parts.rank])
+        for request in requests:
+            request.wait()
+
+    exchange(rows, pieces)
+    if is_owner:
+        whole.copy_(orthogonalize(whole))
+    exchange(pieces, results)
+    return results

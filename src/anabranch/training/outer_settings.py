@@ -1,0 +1,102 @@
+"""The outer learning rate and momentum of a language model's DiLoCo, chosen from its numbers of rounds and sites.
+
+A momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits runs of many hundreds of rounds. In
+a shorter run it keeps pushing in directions that are long outdated, and the run ends worse than one site alone. So the
+horizon grows with the square root of the number of updates, rounds times sites, until it reaches the published one.
+The rate meanwhile falls from 1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799).
+"""
+
+import math
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from anabranch.errors import UsageError, flag
+from anabranch.models.llama import Transformer
+from anabranch.models.transformer import GPT
+from anabranch.strategies import Task
+from anabranch.strategies.catalogue import name_of
+from anabranch.training.config.parallel import parse_site_part
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config
+from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.formatting import format_count
+from anabranch.utils.status import log_wrapped
+
+OUTER_OPTIONS = ("outer_learning_rate", "outer_momentum")
+_STRATEGIES = ("diloco", "streaming-diloco")
+_PUBLISHED_MOMENTUM = 0.9
+_PUBLISHED_RATES = {8: 0.8, 2: 0.6, 1: 0.4}  # by the least number of sites
+_UPDATES_WITHOUT_MOMENTUM = 25
+
+
+def choose_outer_settings(rounds: int, sites: int) -> tuple[float, float]:
+    """Return the outer learning rate and the outer momentum.
+
+    Example:
+        >>> [choose_outer_settings(rounds, sites=2) for rounds in (10, 50, 5000)]
+        [(1.0, 0.0), (0.78, 0.5), (0.6, 0.9)]
+    """
+    horizon = max(1.0, math.sqrt(rounds * sites / _UPDATES_WITHOUT_MOMENTUM))
+    momentum = min(_PUBLISHED_MOMENTUM, 1 - 1 / horizon)
+    published_rate = next(rate for least, rate in _PUBLISHED_RATES.items() if sites >= least)
+    rate = 1 - (1 - published_rate) * momentum / _PUBLISHED_MOMENTUM
+    return round(rate, 2), round(momentum, 2)
+
+
+def is_language_model(module: nn.Module) -> bool:
+    """Return whether `module` is one of our language models, or one of transformers."""
+    get_head = getattr(module, "get_output_embeddings", None)
+    return isinstance(module, Transformer | GPT) or (callable(get_head) and get_head() is not None)
+
+
+def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> Config:
+    """Return `config` with chosen outer settings if they apply, and log them. Its other defaults must be resolved."""
+    parallel, options = config.parallel, config.parallel.explicit_strategy_options()
+    if parallel.strategy not in _STRATEGIES or config.user_strategy or not is_language_model(module):
+        return config
+    if config.training.steps == "plain" or not config.run.behavior.suited_outer_settings:
+        return config
+    if any(name in options for name in OUTER_OPTIONS):
+        return config
+    parts = (parse_site_part(parallel.site or "") or (0, parallel.workers))[1]
+    sites = parts if parallel.site is None or parts > 1 else max(2, parallel.min_replicas or 1)
+    every = max(1, options.get("every", config.capabilities().defaults["every"]))
+    rounds = math.ceil(_count_steps(PhaseOptions.of(config.training), math.ceil(examples / parts)) / every)
+    rate, momentum = choose_outer_settings(rounds, sites)
+    members = format_count(sites, "worker" if parallel.site is None else "site")
+    log_wrapped(
+        f"For {format_count(rounds, 'round')} of {members}: outer learning rate {rate:g}, outer momentum {momentum:g}."
+    )
+    return config.with_options(outer_learning_rate=DefaultFloat(rate), outer_momentum=DefaultFloat(momentum))
+
+
+def _count_steps(options: PhaseOptions, shard_size: int) -> int:
+    steps_per_epoch = math.ceil(shard_size / max(1, options.batch * options.accumulate))
+    by_epochs = None if options.epoch_limit is None else options.epoch_limit * steps_per_epoch
+    return min(steps for steps in (options.max_steps, by_epochs) if steps is not None)
+
+
+def are_outer_settings_shared(strategy: Any, module: nn.Module) -> bool:
+    """Return whether a site may have chosen its outer settings, so that newcomers get them with the job's state."""
+    return name_of(strategy) in _STRATEGIES and strategy.outer_optimizer is None and is_language_model(module)
+
+
+def adopt_outer_settings(strategy: Any, task: Task, config: Config) -> Any:
+    """Add the outer settings to the state of `task`, and return `strategy` with those that the state already has."""
+    own = {name: float(getattr(strategy, name)) for name in OUTER_OPTIONS}
+    kept = torch.tensor([[[*own.values()]]], dtype=torch.float64, device="cpu")
+    task.keep("outer settings", kept, scope="replicated")
+    job = dict(zip(OUTER_OPTIONS, kept.flatten().tolist(), strict=True))
+    if job == own:
+        return strategy
+    described = " and ".join(flag(name, value) for name, value in job.items())
+    if not isinstance(config["outer_momentum"], DefaultFloat):
+        raise UsageError(
+            f"The job trains with {described}, but this site has {' and '.join(map(str, own.values()))}. Start it "
+            "as a new run without outer options, and it adopts the job's."
+        )
+    log_wrapped(f"This site adopts the job's {described}.")
+    return replace(strategy, **job)
