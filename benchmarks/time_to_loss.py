@@ -46,7 +46,7 @@ _TORCHFT = "streaming-diloco --compress none --fragments 1 --mixing {} --every {
 _MILD, _PLAIN = "--outer-learning-rate 0.8 --outer-momentum 0.5", "--outer-learning-rate 1 --outer-momentum 0.2"
 VARIANTS = {
     ALONE: ("allreduce",),
-    "DDP": ("allreduce --compress fp16",),
+    "DDP": ("allreduce",),  # On the hosts it sends float16.
     "torchft": (
         _TORCHFT.format(0, 30, 0, _PLAIN),
         _TORCHFT.format(0, 30, 0, _MILD),

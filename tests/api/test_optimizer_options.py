@@ -235,7 +235,7 @@ def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(
         ({"warm_up": EPOCHS}, "warm-up of 6 epochs must be shorter than the total of 6"),
         ({"accumulate": 0}, "accumulate must be between 1 and 8, but got 0.* 48 examples, in minibatches of 6"),
         ({"accumulate": 9}, "accumulate must be between 1 and 8, but got 9"),
-        ({"decay": "weights"}, "decay.*weights.* requires the adamw optimizer, not sgd.* Remove decay"),
+        ({"decay": "weights"}, "decay.*weights.* requires the adamw or muon optimizer, not sgd.* Remove decay"),
         ({"strategy": "sampled-averaging", "clip_norm": 1.0}, r"clip_norm 1\.0 only applies to .* an optimizer"),
         (
             {"strategy": anabranch.Allreduce(anabranch.Rule(warm_up=1, epochs=EPOCHS)), "momentum": None, "warm_up": 2},

@@ -36,7 +36,7 @@ def show(capsys, monkeypatch):
 
 def find_listed(page: str) -> list[str]:
     """Return the names of the options that have an entry in `page`."""
-    return re.findall(r"^  --(?:\[no-\])?([a-z-]+)(?: \S*[^\s.:,])?(?:  |$)", page, re.MULTILINE)
+    return re.findall(r"^  --(?:\[no-\])?([a-z0-9-]+)(?: \S*[^\s.:,])?(?:  |$)", page, re.MULTILINE)
 
 
 @pytest.mark.parametrize("command", ["", *COMMANDS])

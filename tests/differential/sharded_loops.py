@@ -2,11 +2,12 @@
 
 import functools
 import warnings
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -23,6 +24,7 @@ from anabranch.comm.base import sum_over_shards
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.errors import AnabranchError
 from anabranch.models.flat import FlatParameters
+from anabranch.utils.notices import Notice
 
 STEPS, SAVE_AT, EVALUATE_AT = 11, 5, 7
 
@@ -139,8 +141,10 @@ def train(run, save=None, load=None):
             if step == EVALUATE_AT:
                 with torch.no_grad():
                     model(data[0])  # leaves the root's parameters gathered
-                    with replica.synchronized():
-                        if "edit synchronized" in run.features:
+                    is_edited = "edit synchronized" in run.features
+                    warns = pytest.warns(Notice, match="changed inside synchronized") if is_edited else nullcontext()
+                    with warns, replica.synchronized():
+                        if is_edited:
                             model.gate.add_(1)
                         loss = model(data[0])
             take_step(run, model, optimizer, replica, data[step, rows], scaler)

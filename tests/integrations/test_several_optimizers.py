@@ -3,6 +3,7 @@
 import pytest
 import torch
 from site_threads import Coordinator, flatten, make_model, start
+from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
@@ -37,7 +38,7 @@ def train(coordinator, site, strategy, loop):
 def run_job(strategy, loop):
     coordinator = Coordinator()
     sites = [start(train, coordinator, site, strategy, loop) for site in range(2)]
-    (weights, rounds), (others, _) = (site.result(60) for site in sites)
+    (weights, rounds), (others, _) = (site.result(scale_timeout(60)) for site in sites)
     assert torch.equal(weights, others)
     return weights, rounds
 

@@ -1,5 +1,7 @@
 """`--compile`."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -16,8 +18,9 @@ RUN = {"max_steps": 3, "batch_size": 4, "optimizer": "sgd", "learning_rate": 0.1
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # torch's compiler imports it
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")  # and reads it
-def test_blocks_share_one_compilation_and_train_as_without_it():
-    """A real compilation takes many seconds, and nothing smaller shows that it works."""
+def test_blocks_share_one_compilation_and_train_as_without_it(monkeypatch):
+    """Generating C++ would take a minute, so that is left to the test of `benchmarks/tuned_step.py`."""
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     torch.compiler.reset()
     counters.clear()
     compiled = anabranch.fit(MODEL, IDS, compile=True, workers=2, strategy="allreduce", **RUN)

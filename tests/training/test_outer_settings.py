@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from site_threads import Coordinator, start, wait_until
+from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
@@ -105,4 +106,4 @@ def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path)
         fit(f"{strategy} 0.5", site="stubborn", **site)
     newcomer = fit("diloco --every 2", site="late", out=tmp_path, **site)
     assert read_settings(tmp_path) == (0.9, 0.25)
-    assert torch.equal(flatten(newcomer), flatten(waiting.result(60)))
+    assert torch.equal(flatten(newcomer), flatten(waiting.result(scale_timeout(60))))

@@ -22,7 +22,6 @@ from anabranch.optim.factories import (
     make_optimizers,
 )
 from anabranch.optim.flat import FlatOptimizer, Shapes
-from anabranch.optim.muon import HiddenMatrices, Muon
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.rule import DEFAULT_RULE, Rule
 from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names, pad_state
@@ -265,16 +264,11 @@ class UserOptimizer:
     optimizer: OptimizerFactory | None = None
     scheduler: SchedulerFactory | None = None
 
-    def bind(self, module: nn.Module, matrices: HiddenMatrices | None = None) -> OptimizerBuilder:
-        """Return a function that builds the optimizer for the flat weights of the trainable parameters of `module`.
-
-        Muon needs the module's hidden `matrices`.
-        """
+    def bind(self, module: nn.Module) -> OptimizerBuilder:
+        """Return a function that builds the optimizer for the flat weights of the trainable parameters of `module`."""
         trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
 
         def build(rule: Rule, weights: Tensor, shapes: Shapes | None, length: NormFunction | None) -> FlatOptimizer:
-            if self.optimizer is None and rule.name == "muon" and matrices is not None:
-                return Muon(rule, weights, shapes, length, matrices, self.scheduler)
             if self.optimizer is None:
                 return FlatOptimizer(rule, weights, shapes, length, self.scheduler)
             function, scale = self.optimizer, 1.0

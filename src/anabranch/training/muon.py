@@ -1,13 +1,22 @@
 """The choice of the parameters that `--optimizer muon` orthogonalizes."""
 
+from functools import partial
+
 from torch import nn
 
 from anabranch.errors import UsageError, flag
 from anabranch.models import trained_parameters
 from anabranch.models.blocks import find_blocks
 from anabranch.models.shard_layout import ShardedNetwork
-from anabranch.optim.muon import HiddenMatrices
+from anabranch.optim.factories import SchedulerFactory
+from anabranch.optim.muon import HiddenMatrices, Muon
+from anabranch.optim.user import OptimizerBuilder
 from anabranch.utils.formatting import format_count, format_name_list
+
+
+def bind_muon(network: nn.Module, scheduler: SchedulerFactory | None) -> OptimizerBuilder:
+    """Return a function that builds Muon for the flat weights of `network`."""
+    return partial(Muon, matrices=find_hidden_matrices(network), scheduler=scheduler)
 
 
 def find_hidden_matrices(network: nn.Module) -> HiddenMatrices:

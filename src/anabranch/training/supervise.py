@@ -38,7 +38,7 @@ from anabranch.strategies.monitor import ProgressCheck, TaskState
 from anabranch.strategies.sending import check_runs_on_parts
 from anabranch.strategies.task import Measure
 from anabranch.strategies.task_state import CORRECTION
-from anabranch.training.muon import find_hidden_matrices
+from anabranch.training.muon import bind_muon
 from anabranch.utils.status import logger
 
 _SUPERVISED_SEED_TAG = int.from_bytes(b"superv")
@@ -174,7 +174,7 @@ def supervise(
 def _bind_optimizer(plan: Supervision, network: nn.Module) -> OptimizerBuilder | None:
     """Return the function that builds the optimizer, if the strategy's rule alone cannot."""
     if (rule := rule_of(plan.strategy)) and rule.name == "muon":
-        return (plan.optimizer or UserOptimizer()).bind(network, find_hidden_matrices(network))
+        return bind_muon(network, plan.optimizer.scheduler if plan.optimizer else None)
     return plan.optimizer.bind(network) if plan.optimizer else None
 
 

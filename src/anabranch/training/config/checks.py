@@ -77,7 +77,7 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     PhaseOptions.of(options).check_momentum()
     if options.decay != "all" and options.optimizer not in DECAYING:
         raise UsageError(
-            f"{flag('decay', options.decay)} requires the adamw optimizer or muon, not {options.optimizer}. Remove "
+            f"{flag('decay', options.decay)} requires the adamw or muon optimizer, not {options.optimizer}. Remove "
             f"{flag('decay')}: {options.optimizer} already excludes biases from weight decay ({flag('penalty')})."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
