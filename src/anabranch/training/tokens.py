@@ -33,6 +33,7 @@ from anabranch.utils import gpus
 from anabranch.utils.accelerators import get_accelerator
 from anabranch.utils.cores import get_cpu_limits
 from anabranch.utils.formatting import format_count
+from anabranch.utils.platforms import release_free_memory
 
 MIN_COUNTED_SECONDS = 1.0  # Counting FLOPs and measuring a CPU's peak would noticeably delay a shorter call of `fit`.
 _LIBRARIES = ("torch.", "transformers.", "peft.", "anabranch.")
@@ -164,6 +165,7 @@ class TokenMeter:
         processors, self._processors = self._processors, ()
         if not processors:
             return
+        release_free_memory()  # The imports below would otherwise come on top of the memory of training.
         with suppress(Exception):  # A module may need the values of its tensors, or hold something uncopyable.
             self._flop = self._count_flops(network)
         if self._flop:

@@ -65,6 +65,14 @@ def get_physical_memory() -> int:
     return int(psutil.virtual_memory().total)
 
 
+def release_free_memory() -> None:
+    """Return the freed parts of the heap to the system. Only glibc needs this, and can do it."""
+    import ctypes
+
+    if IS_LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)
+
+
 def get_boot_id() -> str:
     """Return an ID of the running kernel, or the host name on a system that has none."""
     return BOOT_ID.read_text(encoding="utf-8").strip() if BOOT_ID.exists() else platform.node()
