@@ -6,13 +6,13 @@
 A transformer of a million weights learns the bytes of Python's library, on two hosts with one core each. The target is
 the test loss of one site with Muon after `--steps` steps.
 
-1. Each variant of a contender runs for three rounds on the hosts, which gives its seconds per step.
-2. Each contender tries three learning rates, and then its variants at the best, for equal times. These runs are
+1. Each variant of a candidate runs for three rounds on the hosts, which gives its seconds per step.
+2. Each candidate tries three learning rates, and then its variants at the best, for equal times. These runs are
    simulated, have the seed 1, and are scored on the validation set. DDP and torchft are simulated by our strategy that
    has their arithmetic.
 3. With the seed 0, the best variant runs for several lengths, each with a complete schedule, until two of them enclose
    the target. The steps to the target are interpolated between their logarithms.
-4. The fastest of ours and of torchft's each run on the hosts for that many steps.
+4. The fastest variants of Anabranch and of torchft run on the hosts for that many steps.
 """
 
 import argparse
@@ -82,7 +82,7 @@ class Results:
 
 @dataclass(frozen=True)
 class Outcome:
-    """A contender's best variant, its loss after runs of several lengths, and its steps to the target."""
+    """A candidate's best variant, its loss after runs of several lengths, and its steps to the target."""
 
     run: Run
     step_seconds: float
@@ -238,8 +238,8 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def list_contenders(options: argparse.Namespace) -> list[list[Run]]:
-    """Return the variants of each contender. The first contender sets the target."""
+def list_candidates(options: argparse.Namespace) -> list[list[Run]]:
+    """Return the variants of each candidate. The first candidate sets the target."""
     return [
         [
             Run(
@@ -265,10 +265,10 @@ def main() -> int:
     if "torchft" in options.libraries:
         sys.path.append(str(install_torchft()))
     link = f"{options.mbit} Mbit/s and {options.delay_ms:g} ms" if options.rig else "loopback"
-    results, contenders = Results(options.out / "time_to_loss.json"), list_contenders(options)
+    results, candidates = Results(options.out / "time_to_loss.json"), list_candidates(options)
     seconds = {
         run: results.get(f"seconds per step at {link}", run, partial(time_step, run, options))
-        for variants in contenders
+        for variants in candidates
         for run in variants
     }
     with (
@@ -286,7 +286,7 @@ def main() -> int:
             step_seconds = seconds[replace(run, rate=RATES[run.optimizer][0])]
             return Outcome(run, step_seconds, *find_steps(run, target, guess_steps(run, options), score))
 
-        runs = list(threads.map(choose, contenders))
+        runs = list(threads.map(choose, candidates))
         target, *_ = threads.map(score, [replace(run, steps=guess_steps(run, options)) for run in runs])
         outcomes = list(threads.map(measure, runs))
 

@@ -25,7 +25,7 @@ BETA_2, WEIGHT_DECAY, HELD_OUT_TOKENS = 0.99, 0.01, 1 << 16
 
 @dataclass(frozen=True)
 class Run:
-    """One run with a complete schedule. `strategy` is ours, or the one of ours that has the peer's arithmetic."""
+    """One run with a complete schedule. For a peer, `strategy` is the built-in one with the same arithmetic."""
 
     model: str
     batch: int

@@ -24,7 +24,7 @@ def test_fit_trains_with_generated_code():
     assert re.fullmatch(r"\[[\d.e-]+, [\d.]+\]\n", run("tuned_step.py", "--only", "fit, compiled"))
 
 
-def test_time_to_loss_has_a_row_for_each_contender_and_keeps_its_results(tmp_path):
+def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(tmp_path):
     options = ["--quick", "--steps", "20", "--libraries", "DDP", "Anabranch", "--out", tmp_path]
     output = run("time_to_loss.py", *options)
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if line.startswith("| ")][1:]

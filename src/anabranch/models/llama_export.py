@@ -25,8 +25,8 @@ def save_transformer(model: Transformer, folder: Path) -> None:
     """Write the configuration and the weights of `model` to `folder`, as the family that has its layers."""
     write_json(folder / "config.json", _make_config(model))
     tensors = dict(model.state_dict())
-    for ours, theirs in _APERTUS_NAMES.items() if _get_family(model.shape) == "Apertus" else ():
-        tensors = {name.replace(ours, theirs): x for name, x in tensors.items()}
+    for old, new in _APERTUS_NAMES.items() if _get_family(model.shape) == "Apertus" else ():
+        tensors = {name.replace(old, new): x for name, x in tensors.items()}
     write_tensors(folder / "model.safetensors", tensors, {"format": "pt"})
 
 

@@ -123,10 +123,10 @@ def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: 
     """
     # FSDP gives each process this many rows, until none are left.
     heights = [-(-shape[0] // parts.size) for shape in shapes]
-    results = [torch.empty_like(own) for own in rows]
+    results = [torch.empty_like(shard) for shard in rows]
     is_owner = parts.rank < len(rows)
-    whole = rows[0].new_empty(shapes[parts.rank] if is_owner else (0, 0))
-    pieces = torch.split(whole, heights[parts.rank]) if is_owner else ()
+    matrix = rows[0].new_empty(shapes[parts.rank] if is_owner else (0, 0))
+    pieces = torch.split(matrix, heights[parts.rank]) if is_owner else ()
 
     def exchange(outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> None:
         """Send the i-th of `outgoing` to process i, and receive the i-th of `incoming` from it."""
@@ -139,6 +139,6 @@ def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: 
 
     exchange(rows, pieces)
     if is_owner:
-        whole.copy_(orthogonalize(whole))
+        matrix.copy_(orthogonalize(matrix))
     exchange(pieces, results)
     return results

@@ -86,16 +86,16 @@ def are_outer_settings_shared(strategy: Any, module: nn.Module) -> bool:
 
 def adopt_outer_settings(strategy: Any, task: Task, config: Config) -> Any:
     """Add the outer settings to the state of `task`, and return `strategy` with those that the state already has."""
-    own = {name: float(getattr(strategy, name)) for name in OUTER_OPTIONS}
-    kept = torch.tensor([[[*own.values()]]], dtype=torch.float64, device="cpu")
-    task.keep("outer settings", kept, scope="replicated")
-    job = dict(zip(OUTER_OPTIONS, kept.flatten().tolist(), strict=True))
-    if job == own:
+    site = {name: float(getattr(strategy, name)) for name in OUTER_OPTIONS}
+    saved = torch.tensor([[[*site.values()]]], dtype=torch.float64, device="cpu")
+    task.keep("outer settings", saved, scope="replicated")
+    job = dict(zip(OUTER_OPTIONS, saved.flatten().tolist(), strict=True))
+    if job == site:
         return strategy
     described = " and ".join(flag(name, value) for name, value in job.items())
     if not isinstance(config["outer_momentum"], DefaultFloat):
         raise UsageError(
-            f"The job trains with {described}, but this site has {' and '.join(map(str, own.values()))}. Start it "
+            f"The job trains with {described}, but this site has {' and '.join(map(str, site.values()))}. Start it "
             "as a new run without outer options, and it adopts the job's."
         )
     log_wrapped(f"This site adopts the job's {described}.")
