@@ -1,18 +1,20 @@
 """Measure how soon one site, DDP, torchft and Anabranch reach one test loss over a slow link. Requires root.
 
-    python benchmarks/time_to_loss.py --rig FOLDER --out FOLDER            # hours; it continues if it is stopped
+    python benchmarks/time_to_loss.py --rig FOLDER --out FOLDER            # over an hour; it continues if it is stopped
     python benchmarks/time_to_loss.py --rig FOLDER --out FOLDER --quick    # no tuning, shorter runs, no real run
 
 A transformer of a million weights learns the bytes of Python's library, on two hosts with one core each. The target is
 the test loss of one site with Muon after `--steps` steps.
 
-1. Each variant of a candidate runs for three rounds on the hosts, which gives its seconds per step.
-2. Each candidate tries three learning rates, and then its variants at the best, for equal times. These runs are
-   simulated, have the seed 1, and are scored on the validation set. DDP and torchft are simulated by our strategy that
-   has their arithmetic.
+1. Each variant of a candidate runs for a few rounds on the hosts. That gives the ratio of its time to its computing
+   time, which hardly depends on how fast the machine is at that moment.
+2. Each candidate doubles or halves its learning rate until the loss rises, and then tries its variants for equal times.
+   These runs are simulated, have half the length and the seed 1, and are scored on the validation set. DDP and torchft
+   are simulated by our strategy that has their arithmetic.
 3. With the seed 0, the best variant runs for several lengths, each with a complete schedule, until two of them enclose
    the target. The steps to the target are interpolated between their logarithms.
-4. The fastest variants of Anabranch and of torchft run on the hosts for that many steps.
+4. The best variants take turns on the hosts, and their seconds per step are the medians.
+5. The fastest variants of Anabranch and of torchft run on the hosts until the target.
 """
 
 import argparse
@@ -21,6 +23,7 @@ import math
 import multiprocessing
 import os
 import signal
+import statistics
 import sys
 import threading
 import time
@@ -35,13 +38,13 @@ from typing import Any
 import torch
 
 from harness.environments import install_torchft
-from harness.language_runs import Run, train_with_fit, train_with_peer
+from harness.language_runs import Run, Times, train_with_fit, train_with_peer
 from harness.sites import Hosts, open_hosts, wait_until
 
 MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
 ALONE, OURS = "one site", "Anabranch"
-RATES = {"adamw": (0.003, 0.0015, 0.006), "muon": (0.01, 0.005, 0.02)}
-"""The learning rates that are tried. `--quick` takes the first, and also the first variant."""
+RATES = {"adamw": 0.003, "muon": 0.01}
+"""The learning rates from which the search starts. `--quick` takes them, and also the first variant."""
 _TORCHFT = "streaming-diloco --compress none --fragments 1 --mixing {} --every {} --delay {} {}"
 _MILD, _PLAIN = "--outer-learning-rate 0.8 --outer-momentum 0.5", "--outer-learning-rate 1 --outer-momentum 0.2"
 VARIANTS = {
@@ -54,13 +57,13 @@ VARIANTS = {
         _TORCHFT.format(0.5, 16, 12, _MILD),
     ),
     OURS: (
-        "streaming-diloco --every 8 --fragments 2 --delay 3",
-        "streaming-diloco --every 4 --fragments 1 --delay 3",
-        "streaming-diloco --every 16 --fragments 4 --delay 3",
+        "streaming-diloco --every 8 --fragments 2 --delay 2",
+        "streaming-diloco --every 4 --fragments 2 --delay 2",
+        "streaming-diloco --every 16 --fragments 4 --delay 2",
         "diloco --every 10 --compress fp4",
     ),
 }
-_GROWTH, _MAX_LENGTHS, _FIRST_STEPS = 1.35, 7, 2
+_GROWTH, _MAX_LENGTHS, _MAX_DOUBLINGS, _FIRST_STEPS = 1.3, 7, 3, 3
 
 
 class Results:
@@ -85,9 +88,9 @@ class Outcome:
     """A candidate's best variant, its loss after runs of several lengths, and its steps to the target."""
 
     run: Run
-    step_seconds: float
     losses: dict[int, float]
     steps: float
+    step_seconds: float
 
     @property
     def seconds(self) -> float:
@@ -124,7 +127,7 @@ def host_lighthouse(hosts: Hosts) -> None:
     signal.pause()
 
 
-def run_on_hosts(run: Run, options: argparse.Namespace) -> tuple[float, list[float]]:
+def run_on_hosts(run: Run, options: argparse.Namespace) -> tuple[float, Times]:
     """Return the first site's loss, and the times at which its steps ended. The second host has the coordinator."""
     with open_hosts(2, options.rig, options.mbit, options.delay_ms) as hosts:
         if run.library == "torchft":
@@ -146,18 +149,36 @@ def run_on_hosts(run: Run, options: argparse.Namespace) -> tuple[float, list[flo
         return json.loads((hosts.folder / "0.json").read_text(encoding="utf-8"))
 
 
-def time_step(run: Run, options: argparse.Namespace) -> float:
-    """Return the mean seconds of a step in whole rounds, without the first round and the final exchange."""
+def time_step(run: Run, options: argparse.Namespace) -> list[float]:
+    """Return the mean seconds of a step in whole rounds after the first, and for how many training computes."""
     period = int(run.get_option("every", 1))
-    first, length = period + _FIRST_STEPS, period * max(2, math.ceil(options.timed_steps / period))
-    times = run_on_hosts(replace(run, steps=first + length + 2), options)[1]
-    return (times[first + length] - times[first]) / length
+    first, length = period + _FIRST_STEPS, period * math.ceil(options.timed_steps / period)
+    times = run_on_hosts(replace(run, steps=first + length + 2, held_out_tokens=1024), options)[1]
+    return [(end - start) / length for start, end in zip(times[first], times[first + length], strict=True)]
 
 
-def confirm(run: Run, options: argparse.Namespace) -> tuple[float, float]:
-    """Return the loss and the seconds of a whole run on the hosts, without its start and its evaluation."""
+def time_in_turns(runs: Sequence[Run], results: Results, options: argparse.Namespace) -> list[float]:
+    """Return the median seconds per step of each run. They take turns, because the machine's speed drifts."""
+    samples = {run: list[float]() for run in runs}
+    for turn in range(3 if options.quick else 5):
+        for run in runs:
+            if turn == 0 or run.library != "DDP":  # The link alone sets DDP's time.
+                kind = f"turn {turn} at {describe_link(options)}"
+                samples[run].append(results.get(kind, run, partial(time_step, run, options))[0])
+    return [statistics.median(samples[run]) for run in runs]
+
+
+def confirm(run: Run, options: argparse.Namespace) -> tuple[float, float, float]:
+    """Return the loss of a whole run on the hosts, and the seconds and the computing seconds of its steps."""
     loss, times = run_on_hosts(run, options)
-    return loss, (times[-1] - times[0]) * len(times) / (len(times) - 1)
+    seconds, computing = (
+        (end - start) * len(times) / (len(times) - 1) for start, end in zip(times[0], times[-1], strict=True)
+    )
+    return loss, seconds, computing
+
+
+def describe_link(options: argparse.Namespace) -> str:
+    return f"{options.mbit} Mbit/s and {options.delay_ms:g} ms" if options.rig else "loopback"
 
 
 def interpolate_steps(losses: dict[int, float], target: float) -> float | None:
@@ -179,16 +200,29 @@ def complete_round(run: Run, steps: float) -> int:
     return period * math.ceil(steps / period)
 
 
+def measure_slowdown(run: Run, results: Results, options: argparse.Namespace) -> float:
+    """Return the ratio of the time of a step on the hosts to its computing time."""
+    seconds, computing = results.get(f"step at {describe_link(options)}", run, partial(time_step, run, options))
+    return seconds / computing
+
+
 def tune(
-    variants: Sequence[Run], seconds: dict[Run, float], score: Callable[[Run], float], options: argparse.Namespace
+    variants: Sequence[Run], slowdowns: dict[Run, float], score: Callable[[Run], float], options: argparse.Namespace
 ) -> Run:
     """Return the variant and the rate with the lowest validation loss after equal times."""
-    budget = guess_steps(variants[0], options) * seconds[variants[0]]
+    first = variants[0]
 
     def validate(variant: Run, rate: float) -> float:
-        return score(replace(variant, rate=rate, steps=round(budget / seconds[variant]), seed=1, split="validation"))
+        steps = guess_steps(first, options) / 2
+        if variant != first:
+            steps *= slowdowns[first] / slowdowns[variant]
+        return score(replace(variant, rate=rate, steps=round(steps), seed=1, split="validation"))
 
-    rate = min(RATES[variants[0].optimizer], key=partial(validate, variants[0]))
+    rate = first.rate
+    factor = 2 if validate(first, 2 * rate) < validate(first, rate) else 0.5
+    for _ in range(_MAX_DOUBLINGS):
+        if validate(first, factor * rate) < validate(first, rate):
+            rate *= factor
     return replace(min(variants, key=lambda variant: validate(variant, rate)), rate=rate)
 
 
@@ -207,6 +241,7 @@ def find_steps(run: Run, target: float, first: int, score: Callable[[Run], float
 
 def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator, NullFormatter, ScalarFormatter
 
     figure = Figure((8, 4.5), layout="constrained")
     axes = figure.subplots()
@@ -217,6 +252,9 @@ def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
         axes.plot(times, losses, "o-" if run.optimizer == "muon" else "s--", **style)
     axes.axhline(target, color="gray", linewidth=0.8, label="target")
     axes.set(xscale="log", xlabel="seconds (each point is a whole run)", ylabel="test loss, nats per byte")
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 1.5, 2, 3, 5, 7)))
+    axes.xaxis.set_major_formatter(ScalarFormatter())
+    axes.xaxis.set_minor_formatter(NullFormatter())
     figure.legend(loc="outside right upper")
     figure.savefig(path)
 
@@ -226,15 +264,15 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--rig", type=Path, help="Directory with the rig's scripts. Default: loopback, without limits.")
     parser.add_argument("--out", type=Path, required=True, help="Directory for the results and the chart.")
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--steps", type=int, help="Default: 1,000, or 200 with --quick.")
-    parser.add_argument("--timed-steps", type=int, default=16, help="Least number of steps that are timed.")
+    parser.add_argument("--steps", type=int, help="Default: 240, or 120 with --quick.")
+    parser.add_argument("--timed-steps", type=int, default=12, help="Least number of steps that are timed.")
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--batch-size", type=int, default=16)
     parser.add_argument("--mbit", type=int, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
     parser.add_argument("--libraries", nargs="+", default=list(VARIANTS)[1:], choices=list(VARIANTS)[1:])
     options = parser.parse_args()
-    options.steps = options.steps or (200 if options.quick else 1000)
+    options.steps = options.steps or (120 if options.quick else 240)
     return options
 
 
@@ -249,7 +287,7 @@ def list_candidates(options: argparse.Namespace) -> list[list[Run]]:
                 strategy,
                 1 + (library != ALONE),
                 optimizer,
-                RATES[optimizer][0],
+                RATES[optimizer],
             )
             for strategy in VARIANTS[library][: 1 if options.quick else None]
         ]
@@ -264,13 +302,9 @@ def main() -> int:
     options.out.mkdir(parents=True, exist_ok=True)
     if "torchft" in options.libraries:
         sys.path.append(str(install_torchft()))
-    link = f"{options.mbit} Mbit/s and {options.delay_ms:g} ms" if options.rig else "loopback"
     results, candidates = Results(options.out / "time_to_loss.json"), list_candidates(options)
-    seconds = {
-        run: results.get(f"seconds per step at {link}", run, partial(time_step, run, options))
-        for variants in candidates
-        for run in variants
-    }
+    rivals = [run for variants in candidates if len(variants) > 1 for run in variants]
+    slowdowns = {run: measure_slowdown(run, results, options) for run in rivals}
     with (
         multiprocessing.get_context("fork").Pool(len(os.sched_getaffinity(0))) as pool,
         ThreadPoolExecutor(8) as threads,
@@ -280,15 +314,15 @@ def main() -> int:
             return results.get("loss", run, partial(pool.apply, simulate, [run]))
 
         def choose(variants: list[Run]) -> Run:
-            return variants[0] if options.quick else tune(variants, seconds, score, options)
-
-        def measure(run: Run) -> Outcome:
-            step_seconds = seconds[replace(run, rate=RATES[run.optimizer][0])]
-            return Outcome(run, step_seconds, *find_steps(run, target, guess_steps(run, options), score))
+            return variants[0] if options.quick else tune(variants, slowdowns, score, options)
 
         runs = list(threads.map(choose, candidates))
         target, *_ = threads.map(score, [replace(run, steps=guess_steps(run, options)) for run in runs])
-        outcomes = list(threads.map(measure, runs))
+        lengths = list(threads.map(lambda run: find_steps(run, target, guess_steps(run, options), score), runs))
+    outcomes = [
+        Outcome(run, *found, seconds)
+        for run, found, seconds in zip(runs, lengths, time_in_turns(runs, results, options), strict=True)
+    ]
 
     print(f"\n| to a test loss of {target:.3f} | rate | steps | seconds per step | seconds | speed-up |")
     print("|---|" + "---:|" * 5)
@@ -301,8 +335,12 @@ def main() -> int:
         best = min((outcome for outcome in outcomes if outcome.run.library == library), key=lambda each: each.seconds)
         if math.isfinite(best.steps):
             run = replace(best.run, steps=complete_round(best.run, best.steps))
-            loss, duration = results.get(f"real run at {link}", run, partial(confirm, run, options))
-            print(f"On the hosts, {describe(run)} ended at {loss:.3f} after {run.steps:,} steps and {duration:,.1f} s.")
+            kind = f"real run at {describe_link(options)}"
+            loss, seconds, computing = results.get(kind, run, partial(confirm, run, options))
+            print(
+                f"On the hosts, {describe(run)} ended at {loss:.3f} after {run.steps:,} steps. They took "
+                f"{seconds:,.1f} s, of which training computed for {computing:,.1f} s."
+            )
     return 0
 
 

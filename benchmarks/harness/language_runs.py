@@ -20,7 +20,9 @@ from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
 from harness.torchft_site import join_torchft
 
-BETA_2, WEIGHT_DECAY, HELD_OUT_TOKENS = 0.99, 0.01, 1 << 16
+BETA_2, WEIGHT_DECAY = 0.99, 0.01
+Times = list[tuple[float, float]]
+"""The time, and the training thread's processor time, at the end of each step."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,7 @@ class Run:
     steps: int = 0
     seed: int = 0
     split: str = "test"
+    held_out_tokens: int = 1 << 15
 
     @property
     def shape(self) -> TransformerShape:
@@ -54,19 +57,23 @@ def cut_windows(split: str, length: int) -> Tensor:
 
 def sample_held_out(run: Run) -> Tensor:
     windows = cut_windows(run.split, run.shape.sequence_length)
-    return windows[np.linspace(0, len(windows) - 1, HELD_OUT_TOKENS // windows.shape[1]).astype(int)]
+    return windows[np.linspace(0, len(windows) - 1, run.held_out_tokens // windows.shape[1]).astype(int)]
+
+
+def _read_clocks() -> tuple[float, float]:
+    return time.monotonic(), time.thread_time()
 
 
 class _Clock(anabranch.Callback):
     def __init__(self) -> None:
-        self.times: list[float] = []
+        self.times: Times = []
 
     def on_step(self, *_: object) -> None:
-        self.times.append(time.monotonic())
+        self.times.append(_read_clocks())
 
 
-def train_with_fit(run: Run, **placement: Any) -> tuple[float, list[float]]:
-    """Return the held-out loss, and the time at the end of each step."""
+def train_with_fit(run: Run, **placement: Any) -> tuple[float, Times]:
+    """Return the held-out loss, and the times of the steps."""
     clock = _Clock()
     result = anabranch.fit(
         run.model,
@@ -123,7 +130,7 @@ def _iter_rate_factors(steps: int) -> Iterator[float]:
         yield step / warm_up if step < warm_up else min(1, (steps - step) / (0.2 * (steps - warm_up)))
 
 
-def train_with_peer(run: Run, site: int, address: str) -> tuple[float, list[float]]:
+def train_with_peer(run: Run, site: int, address: str) -> tuple[float, Times]:
     """Like `train_with_fit`, as one site. `address` is that of DDP's first rank, or of torchft's lighthouse."""
     torch.manual_seed(run.seed)
     model = wrapped = Transformer(run.shape)
@@ -157,7 +164,7 @@ def train_with_peer(run: Run, site: int, address: str) -> tuple[float, list[floa
                 for group in optimizer.param_groups:
                     group["lr"] = factor * run.rate
                 optimizer.step()
-            times.append(time.monotonic())
+            times.append(_read_clocks())
         with torch.no_grad():
             batches = sample_held_out(run).long().split(run.batch)
             loss = sum(float(model(x, x)["loss"]) * len(x) for x in batches) / sum(map(len, batches))

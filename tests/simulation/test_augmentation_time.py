@@ -111,3 +111,9 @@ def test_warning_names_augmentation_and_reading_costs_that_are_not_simulated(
     options: dict, cluster: Cluster, warning: str | None
 ) -> None:
     assert describe_unmodeled_costs(make_run(**options), replace(cluster, name="free")) == warning
+
+
+def test_warning_names_every_cost_that_is_not_simulated() -> None:
+    warning = describe_unmodeled_costs(make_run(optimizer="muon", augment=None, data_servers=1), CLUSTER)
+    assert "Muon's orthogonalization" in warning
+    assert "Data servers bring no speed-up" in warning

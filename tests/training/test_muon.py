@@ -76,6 +76,14 @@ def test_orthogonalization_keeps_singular_vectors_and_evens_out_the_values(shape
     assert not muon.orthogonalize(torch.zeros(shape)).any()
 
 
+@pytest.mark.parametrize("rank", [1, 4, 32])
+def test_cheaper_order_for_oblong_matrices_gives_the_result_of_the_plain_iteration(rank):
+    generator = torch.Generator().manual_seed(0)
+    matrix = torch.randn(32, rank, generator=generator) @ torch.randn(rank, 128, generator=generator)
+    square = torch.cat([matrix, torch.zeros(96, 128)]).double()  # Rows of zeros change nothing but the order.
+    torch.testing.assert_close(muon.orthogonalize(matrix), muon.orthogonalize(square)[:32].float(), rtol=0, atol=1e-4)
+
+
 def test_embeddings_and_output_layers_are_left_to_adamw():
     for sizes in ("", ",tied_embeddings=false,gated,qk_norm"):
         model = Transformer(TransformerShape.parse(MODEL + sizes))

@@ -260,8 +260,8 @@ def fit(
             adapts them to the optimizer, strategy, number of workers and data. "plain" uses fixed values. The default,
             "auto", is "suited" unless you pass `learning_rate`.
         accumulate: Number of minibatches whose gradients are averaged for one update.
-        decay: Parameters to which "adamw" applies weight decay: "all" (the default), or "weights" for only those with
-            at least two dimensions.
+        decay: Parameters to which "adamw" and "muon" apply weight decay: "all" (the default), or "weights" for only
+            those with at least two dimensions.
         weight_decay: Weight decay of "adamw" and "muon". Default: 0.01.
         units: Visible units of the first RBM: "bernoulli", "gaussian", "learnt-gaussian" (Gaussian with a learned
             variance), "potts" (one softmax per categorical column) or "mixed" (units that suit each column). Default:

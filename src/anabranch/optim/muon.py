@@ -6,8 +6,9 @@ The algorithm is that of `torch.optim.Muon` with `adjust_lr_fn="match_rms_adamw"
     O ← NewtonSchulz(μ M + (1 - μ) G)        Nesterov momentum, with all singular values brought close to 1
     W ← W - η λ W - 0.2 √max(m, n) η O       the factor gives O the size of AdamW's updates, so both share η
 
-Deviations: torch iterates in bfloat16, which most CPUs only emulate, so here the CPU keeps the weights' precision. The
-state has AdamW's layout, with M as the first moment. That takes as much memory, but is saved and resharded like it.
+Deviations: torch iterates in bfloat16, which most CPUs only emulate, so here the CPU keeps the weights' precision. That
+precision allows a cheaper order of the products for oblong matrices. The state has AdamW's layout, with M as the first
+moment. That takes as much memory as AdamW, but is saved and resharded like it.
 """
 
 import math
@@ -26,6 +27,7 @@ from anabranch.optim.settings import RuleSettings
 
 _MOMENTUM = 0.95
 _ITERATIONS, _EPSILON = 5, 1e-7
+_GRAM_ITERATIONS = 2, 3  # A Gram matrix squares the rounding errors' effect, so it is computed afresh in between.
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 _ADAMW_RMS = 0.2
 
@@ -49,11 +51,25 @@ def orthogonalize(matrix: Tensor) -> Tensor:
     x = matrix.to(_choose_dtype(matrix))
     x = x.T if is_tall else x
     x = x / x.norm().clamp(min=_EPSILON)
-    a, b, c = _COEFFICIENTS
-    for _ in range(_ITERATIONS):
-        gram = x @ x.T
-        x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+    if x.shape[1] >= 2 * x.shape[0] and x.itemsize >= torch.float32.itemsize:
+        for iterations in _GRAM_ITERATIONS:
+            x = _combine_iterations(x @ x.T, iterations) @ x
+    else:
+        a, b, c = _COEFFICIENTS
+        for _ in range(_ITERATIONS):
+            gram = x @ x.T
+            x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
     return (x.T if is_tall else x).to(matrix.dtype)
+
+
+def _combine_iterations(gram: Tensor, iterations: int) -> Tensor:
+    """Return the square matrix by which Newton-Schulz `iterations` multiply an X whose X Xᵀ is `gram`."""
+    a, b, c = _COEFFICIENTS
+    factor = torch.addmm(gram, gram, gram, beta=b, alpha=c)
+    factor.diagonal().add_(a)
+    if iterations == 1:
+        return factor
+    return _combine_iterations(factor @ gram @ factor, iterations - 1) @ factor
 
 
 def _choose_dtype(matrix: Tensor) -> torch.dtype:

@@ -9,9 +9,9 @@ from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.split_search import apply_plan, choose_plan_for_config, describe_choice, format_plan_arguments
 from anabranch.training.config.schema import Config
 from anabranch.utils.cores import count_usable_cores, get_machine_memory
-from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
+from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
-from anabranch.utils.status import logger
+from anabranch.utils.status import log_wrapped, logger
 
 DEFAULT_CLUSTER_NAME = "laptop"
 
@@ -37,8 +37,7 @@ def resolve_auto_for_training(config: Config, cluster: str | None) -> Config:
     chosen = choose_plan_for_config(config, processes, description, None, get_machine_memory())
     source = description.name if cluster else f"{DEFAULT_CLUSTER_NAME} (change with --cluster)"
     logger.info(f"Planning for {format_count(processes, 'rank')} with the cost model of {source}")
-    for line in wrap_lines(describe_choice(chosen), COLUMNS):
-        logger.info(line)
+    log_wrapped(describe_choice(chosen))
     return apply_plan(config, chosen)
 
 
@@ -71,8 +70,7 @@ def resolve_auto_for_simulation(
         )
     requested = config.with_options(workers=counts[0])
     chosen = choose_plan_for_config(requested, counts[0], cluster, per_node, None)
-    for line in wrap_lines(describe_choice(chosen), COLUMNS):
-        logger.info(line)
+    log_wrapped(describe_choice(chosen))
     resolved = apply_plan(requested, chosen)
     return resolved, [resolved.parallel.workers]
 

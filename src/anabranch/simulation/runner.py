@@ -42,8 +42,8 @@ from anabranch.training.trainer import Trainer
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import COLUMNS, format_count, shell_quote, wrap_lines
-from anabranch.utils.status import logger, printing_status
+from anabranch.utils.formatting import format_count, shell_quote
+from anabranch.utils.status import log_wrapped, logger, printing_status
 
 _TIMING_INTERRUPTED = "Interrupted. A timing-only run saves no checkpoints, so start it again."
 MAX_TIMELINE_SPANS = 200_000  # Limit per timeline: more than a trace viewer can draw, and tens of megabytes on disk.
@@ -248,8 +248,7 @@ class Sweep:
             links["inside"] = network.inside
         logger.info(describe_links(links) if links else "No link is used, because the run has a single rank.")
         for notice in describe_implausible_values(links):
-            for line in wrap_lines(notice, COLUMNS):
-                logger.info(line)
+            log_wrapped(notice)
 
     def _check_same_conditions(self, config: Config) -> None:
         """Raise `UsageError` if a sweep is resumed with different settings that would change its simulated times."""

@@ -344,11 +344,17 @@ def _select_speeds(cluster: Cluster, run: ResolvedRun, model: torch.nn.Module) -
 
 def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
     """Return a notice for the user if the simulation ignores the time of something that the run does, else None."""
-    parallel = run.config.parallel
+    parallel, notices = run.config.parallel, []
     if (parallel.cut == "fsdp" and parallel.split != 1) or (parallel.recompute and run.model_parallel_size == 1):
-        return "The times are those of whole workers, without FSDP or recomputation. `plan` prices both."
+        notices.append("The times are those of whole workers, without FSDP or recomputation. `plan` prices both.")
     if run.config.training.optimizer == "muon":
-        return "The times leave out Muon's orthogonalization, which is noticeable with few tokens per step."
+        notices.append("The times leave out Muon's orthogonalization, which is noticeable with few tokens per step.")
+    if loading := _describe_unmodeled_loading(run, cluster):
+        notices.append(loading)
+    return " ".join(notices) or None
+
+
+def _describe_unmodeled_loading(run: ResolvedRun, cluster: Cluster) -> str | None:
     if run.config.data.augment is None:
         notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
         return notice if run.data_servers else None

@@ -36,8 +36,8 @@ from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.text_data import load_text_data
-from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
-from anabranch.utils.status import logger
+from anabranch.utils.formatting import split_names
+from anabranch.utils.status import log_wrapped, logger
 
 load: Callable[..., Dataset] = cast(Any, sources.load).__wrapped__  # The wrapper would spell options as in Python.
 
@@ -99,8 +99,9 @@ def with_validation(dataset: Dataset, config: Config) -> Dataset:
 def log_dataset(dataset: Dataset) -> None:
     """Log the description of the loaded dataset and the types of a table's columns, wrapped for a terminal."""
     if preparation := dataset.preparation:
-        wrapped = [line for text in (preparation.says, *preparation.file_roles) for line in wrap_lines(text, COLUMNS)]
-        for line in (*wrapped, *preparation.describe_columns()):
+        for text in (preparation.says, *preparation.file_roles):
+            log_wrapped(text)
+        for line in preparation.describe_columns():
             logger.info(line)
 
 

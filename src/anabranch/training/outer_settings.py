@@ -2,8 +2,8 @@
 
 A momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits runs of many hundreds of rounds. In
 a shorter run it keeps pushing in directions that are long outdated, and the run ends worse than one site alone. So the
-horizon grows with the square root of the number of rounds, until it reaches the published one. The rate meanwhile falls
-from 1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799) for the number of sites.
+horizon grows in proportion to the number of rounds, until it reaches the published one. The rate meanwhile falls from
+1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799) for the number of sites.
 """
 
 import math
@@ -29,7 +29,8 @@ OUTER_OPTIONS = ("outer_learning_rate", "outer_momentum")
 _STRATEGIES = ("diloco", "streaming-diloco")
 _PUBLISHED_MOMENTUM = 0.9
 _PUBLISHED_RATES = {8: 0.8, 2: 0.6, 1: 0.4}  # by the least number of sites
-_ROUNDS_WITHOUT_MOMENTUM = 12.5
+_ROUNDS_WITHOUT_MOMENTUM = 20
+_HORIZON_PER_ROUND = 0.01
 
 
 def choose_outer_settings(rounds: int, sites: int) -> tuple[float, float]:
@@ -37,9 +38,9 @@ def choose_outer_settings(rounds: int, sites: int) -> tuple[float, float]:
 
     Example:
         >>> [choose_outer_settings(rounds, sites=2) for rounds in (10, 50, 5000)]
-        [(1.0, 0.0), (0.78, 0.5), (0.6, 0.9)]
+        [(1.0, 0.0), (0.9, 0.23), (0.6, 0.9)]
     """
-    horizon = max(1.0, math.sqrt(rounds / _ROUNDS_WITHOUT_MOMENTUM))
+    horizon = 1 + _HORIZON_PER_ROUND * max(0, rounds - _ROUNDS_WITHOUT_MOMENTUM)
     momentum = min(_PUBLISHED_MOMENTUM, 1 - 1 / horizon)
     published_rate = next(rate for least, rate in _PUBLISHED_RATES.items() if sites >= least)
     rate = 1 - (1 - published_rate) * momentum / _PUBLISHED_MOMENTUM

@@ -9,9 +9,9 @@ from anabranch.models.rbm import GAUSSIAN, group_widths
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config, ModelOptions
 from anabranch.utils.fields import DefaultInt, DefaultStr
-from anabranch.utils.formatting import COLUMNS, format_count, format_name_list, wrap_lines
+from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger
+from anabranch.utils.status import log_wrapped
 
 MIXED_GIBBS_STEPS = 10
 """Default k of CD-k for a model of a table. CD-1 finds the clusters of rows but not their sizes, which skews samples.
@@ -44,8 +44,7 @@ def resolve_units(config: Config, dataset: Dataset) -> Config:
         else:
             units = "mixed"
     if units == "mixed":
-        for line in wrap_lines(f"visible units: {_describe_groups(groups)}", COLUMNS):
-            logger.info(line)
+        log_wrapped(f"visible units: {_describe_groups(groups)}")
     elif problem := _describe_mismatch(units, encoding):
         notice(f"{problem} {remedy or 'Use ' + flag('units', 'mixed') + ' to give each column suitable units.'}")
     is_finetuned = config.finetuning.finetune_epochs and dataset.outputs

@@ -223,10 +223,10 @@ class TrainingOptions:
     accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = option(1, needs=["optimizer"])
     """Number of minibatches whose gradients are averaged for each update."""
     decay: Decay = "all"
-    """Parameters that AdamW applies weight decay to.
+    """Parameters that AdamW and Muon apply weight decay to.
     weights: skip parameters with fewer than two dimensions, such as biases and normalization layers."""
     weight_decay: float = option(WEIGHT_DECAY, needs=["adamw"])
-    """Weight decay of AdamW. Each update shrinks a parameter by this fraction times the learning rate."""
+    """Weight decay of AdamW and Muon. Each update shrinks a parameter by this fraction times the learning rate."""
     beta2: float = option(BETA_2, needs=["adam"])
     """Decay rate of the second moment in Adam and AdamW. Language models commonly use 0.95 to 0.99."""
     weight_cost: float = option(0.0002, needs=["dbn"])
