@@ -36,6 +36,7 @@ PLANNED = {  # by what takes most of the memory
     "float32 activations": ("hidden=64,vocabulary=256", 64, "none", "float32"),
     "recomputed activations": ("hidden=64,vocabulary=256", 64, "full", "bf16-mixed"),
     "logits": ("hidden=32,vocabulary=8192", 16, "none", "bf16-mixed"),
+    "chunks of logits": ("hidden=32,vocabulary=8192", 96, "none", "bf16-mixed"),
 }
 CODECS = ["bf16", "int8", "fp4", "1bit", "topk:0.1", "powersgd:2"]
 
@@ -274,6 +275,23 @@ def planned_memory():
         anabranch.fit(model, str(text), strategy="diloco --every 2", callbacks=[Peak()], progress=False, **settings)
         parts = plan.rows[0].memory_parts
         results[name] = {"peak": max(peaks, default=0), "parts": parts}
+    return results
+
+
+def tuned_recipe():
+    """Return how far a sharded run with a chunked loss ends from the CPU's, relative to the length of its update."""
+
+    def train(**options):
+        model = "transformer:layers=1,hidden=16,heads=2,qk_norm=true,vocabulary=8192,sequence_length=16"
+        settings = {"strategy": "allreduce", "max_steps": 3, "batch_size": 80, "backend": "torch", "progress": False}
+        sharded = {"model_parallel": 2, "parallelism": "fsdp"}
+        return flatten(anabranch.fit(model, tokens.numpy(), **settings, **sharded, **options).model)
+
+    tokens = torch.randint(100, (16 * 300,), generator=torch.Generator().manual_seed(0))
+    start, results = train(learning_rate=1e-30), {}
+    for optimizer in ("adamw", "muon"):
+        cpu, gpu = (train(optimizer=optimizer, learning_rate=0.01, device=device) for device in ("cpu", "cuda"))
+        results[optimizer] = float((gpu - cpu).norm() / (cpu - start).norm())
     return results
 
 

@@ -64,6 +64,7 @@ class PairResults(dict):
         ["strategies"],
         ["half_precision", "sharded_half_precision", "layouts", "shared_gpu"],
         ["fitting", "sharded_checkpoint", "recurrent"],
+        ["tuned_recipe"],
     )
 
     def __init__(self, folder):
@@ -125,6 +126,11 @@ def test_fit_starts_through_nccl_and_its_steps_do_not_wait(pair, strategy):
     short, long = (pair["fitting"][f"{strategy}, {steps}"] for steps in (5, 10))
     assert short["start"][0]["copied"] < 0.5  # the data
     assert long["rest"]["waits"] == short["rest"]["waits"]
+
+
+def test_chunked_loss_and_muon_equal_their_cpu_results(pair):
+    assert pair["tuned_recipe"]["adamw"] < 1e-3
+    assert 0 < pair["tuned_recipe"]["muon"] < 0.05  # A GPU orthogonalizes in bfloat16.
 
 
 def test_state_of_a_sharded_model_is_saved_from_the_host(pair):

@@ -52,7 +52,7 @@ def test_readme_shows_the_real_output(ran: Ran) -> None:
 
 
 def test_commands_of_the_plan_train_one_model_on_two_sites(ran: Ran) -> None:
-    first, second = (ran.folder / f"runs/diloco-every-10-outer-momentum-0-5-site-{site}" for site in range(2))
+    first, second = (ran.folder / f"runs/diloco-every-10-site-{site}" for site in range(2))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
     assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)
 
