@@ -28,10 +28,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
@@ -307,7 +307,7 @@ def main() -> int:
     slowdowns = {run: measure_slowdown(run, results, options) for run in rivals}
     with (
         multiprocessing.get_context("fork").Pool(len(os.sched_getaffinity(0))) as pool,
-        ThreadPoolExecutor(8) as threads,
+        ThreadPool(8) as threads,  # Unlike an executor, it does not wait for its threads after Ctrl-C.
     ):
 
         def score(run: Run) -> float:
@@ -316,9 +316,9 @@ def main() -> int:
         def choose(variants: list[Run]) -> Run:
             return variants[0] if options.quick else tune(variants, slowdowns, score, options)
 
-        runs = list(threads.map(choose, candidates))
+        runs = threads.map(choose, candidates)
         target, *_ = threads.map(score, [replace(run, steps=guess_steps(run, options)) for run in runs])
-        lengths = list(threads.map(lambda run: find_steps(run, target, guess_steps(run, options), score), runs))
+        lengths = threads.map(lambda run: find_steps(run, target, guess_steps(run, options), score), runs)
     outcomes = [
         Outcome(run, *found, seconds)
         for run, found, seconds in zip(runs, lengths, time_in_turns(runs, results, options), strict=True)
