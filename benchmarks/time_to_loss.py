@@ -43,7 +43,7 @@ from harness.sites import Hosts, open_hosts, wait_until
 
 MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
 ALONE, OURS = "one site", "Anabranch"
-RATES = {"adamw": 0.003, "muon": 0.01}
+RATES = {"adamw": 0.0015, "muon": 0.005}
 """The learning rates from which the search starts. `--quick` takes them, and also the first variant."""
 _TORCHFT = "streaming-diloco --compress none --fragments 1 --mixing {} --every {} --delay {} {}"
 _MILD, _PLAIN = "--outer-learning-rate 0.8 --outer-momentum 0.5", "--outer-learning-rate 1 --outer-momentum 0.2"
@@ -271,6 +271,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--mbit", type=int, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
     parser.add_argument("--libraries", nargs="+", default=list(VARIANTS)[1:], choices=list(VARIANTS)[1:])
+    parser.add_argument("--only-muon", action="store_true", help="Leave out all runs with AdamW.")
     options = parser.parse_args()
     options.steps = options.steps or (120 if options.quick else 240)
     return options
@@ -292,7 +293,7 @@ def list_candidates(options: argparse.Namespace) -> list[list[Run]]:
             for strategy in VARIANTS[library][: 1 if options.quick else None]
         ]
         for library in (ALONE, *options.libraries)
-        for optimizer in ("muon", "adamw")
+        for optimizer in (("muon",) if options.only_muon else ("muon", "adamw"))
         if not options.quick or optimizer == "muon" or library == ALONE
     ]
 
