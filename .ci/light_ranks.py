@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 import anabranch
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "allreduce": {},

@@ -30,7 +30,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.strategies.catalogue import find
+from anabranch.strategies.registry.catalogue import find
 from harness import report
 from harness.candidate import ROOT, pick_cores, pinned_to
 from harness.group import GroupSpec, ProcessGroup, start_groups

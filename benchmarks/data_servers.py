@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from anabranch.cli.main import main as anabranch
-from anabranch.strategies.shard import Shard
+from anabranch.strategies.runtime.shard import Shard
 from anabranch.types import Batch
 from anabranch.utils.launch import find_mpirun, mpirun_command
 

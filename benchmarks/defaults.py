@@ -31,7 +31,7 @@ from typing import Any
 from sklearn import datasets
 
 from anabranch.cli.main import main as anabranch_main
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from harness import report
 
 TABLES = {"wine": datasets.load_wine, "iris": datasets.load_iris, "breast-cancer": datasets.load_breast_cancer}

@@ -37,9 +37,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import anabranch
-from anabranch.comm.membership import lane
-from anabranch.comm.membership.board import HEARTBEAT_SECONDS
+from anabranch.comm.membership import protocol as lane
 from anabranch.comm.membership.member import Membership
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from harness.sites import Hosts, open_hosts, wait_until
 
 SITES, EVERY, RATE, SHAPE, TIMEOUT, HANG_SECONDS = 3, 4, 0.02, (60, 200), 2.0, 90.0

@@ -34,7 +34,7 @@ import torch.distributed as dist
 from torch import nn
 
 import anabranch
-from anabranch.comm.membership.board import HEARTBEAT_SECONDS
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from harness.environments import install_torchft
 from harness.sites import Hosts, open_hosts, wait_until
 from harness.torchft_site import join_torchft

@@ -39,7 +39,7 @@ from anabranch.experiments.papers.douillard.trials import Windows, cross_entropy
 from anabranch.models.transformer import Decoder
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
-from anabranch.strategies.catalogue import find, strategy
+from anabranch.strategies.registry.catalogue import find, strategy
 from anabranch.utils.cores import count_usable_cores
 from harness import report
 

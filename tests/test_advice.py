@@ -17,7 +17,7 @@ from anabranch.api.strategy_argument import FIT
 from anabranch.cli.main import COMMANDS, main
 from anabranch.data.sources import LOAD
 from anabranch.errors import UsageError, flag, spell_options, using_python_option_names
-from anabranch.strategies.parser import list_strategy_options
+from anabranch.strategies.registry.parser import list_strategy_options
 from anabranch.training.config.arguments import TrainArguments
 from anabranch.utils.command_line import HelpRequest, list_options
 from anabranch.utils.notices import Notice

@@ -172,7 +172,7 @@ def test_only_the_platform_module_uses_calls_that_a_system_lacks() -> None:
 
 
 def test_strategies_do_not_reference_a_specific_backend() -> None:
-    for path in (ROOT / "strategies").glob("*.py"):
+    for path in (ROOT / "strategies").rglob("*.py"):
         text = path.read_text()
         assert not any(word in text for word in ("mpi4py", "torch.distributed", "comm.mpi", "comm.simulated")), path
 

@@ -8,7 +8,7 @@ import sys
 
 import anabranch
 from anabranch.optim import Rule
-from anabranch.strategies.catalogue import strategy
+from anabranch.strategies.registry.catalogue import strategy
 from anabranch.utils.launch_info import get_launcher_rank
 from harness.networks import BATCH, MOMENTUM, RATE, build, digits
 from harness.rank import Clock, Work, take_turns

@@ -80,7 +80,7 @@ def check_fit(comm: Communicator, folder: Path) -> None:
             raise ZeroDivisionError
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)
+        patch.setattr("anabranch.training.checkpoint.manager.CheckpointManager.is_due", lambda _: True)
         with pytest.raises((ZeroDivisionError, RankFailed)):
             fit(allreduce="native", out=folder / "run", on_epoch=crash)
     assert torch.equal(fit(out=folder / "run", resume=True), fit(allreduce="native"))

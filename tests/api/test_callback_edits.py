@@ -7,7 +7,7 @@ from torch.nn.utils import prune
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 pytestmark = pytest.mark.slow
 

@@ -184,7 +184,7 @@ def test_resuming_restores_frozen_layers_that_were_initialized_differently(inter
 def test_older_formats_restore_the_frozen_parameters_that_they_store(number, interrupt, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("anabranch.models.state.find_frozen", lambda _: {})  # Older releases store everything.
-        patch.setattr("anabranch.training.checkpoint.compute_digest", id)  # Nor do they find equal tensors.
+        patch.setattr("anabranch.training.checkpoint.manager.compute_digest", id)  # Nor do they find equal tensors.
         if number == 2:
             patch.setattr("anabranch.training.journal.MIN_INTERRUPT_SECONDS", 0)
             patch.setattr("anabranch.training.journal.POLL_SECONDS", 1e-9)

@@ -20,7 +20,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import ActivationCheckpoint
 from anabranch.strategies import CATALOGUE
-from anabranch.strategies.catalogue import find
+from anabranch.strategies.registry.catalogue import find
 
 OPTIONS: dict[str, Any] = {"epochs": 2, "batch_size": 10, "threads": 1, "progress": False, "workers": 2}
 X = np.random.default_rng(0).normal(size=(100, 6)).astype(np.float32)

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import anabranch
 from anabranch.api import inputs
 from anabranch.errors import DataError, Interrupted, UsageError
-from anabranch.training.model_checks import run_trial_forward
+from anabranch.training.inspection.model_checks import run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.notices import Notice
 

@@ -99,7 +99,7 @@ def test_fetching_items_leaves_global_numpy_and_python_rngs_unchanged() -> None:
 def test_run_on_a_random_dataset_resumes_to_bitwise_identical_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)
+    monkeypatch.setattr("anabranch.training.checkpoint.manager.CheckpointManager.is_due", lambda _: True)
     uninterrupted = train(Noisy(), workers=2, epochs=4)[1].summary["weights_sha256"]
 
     class Stop(Exception):

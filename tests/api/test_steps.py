@@ -12,7 +12,7 @@ from torch.utils.data import IterableDataset
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.config.checks import trains_by_steps
 from anabranch.utils.notices import Notice
 
@@ -160,7 +160,7 @@ def crash_at(step):
 @pytest.mark.parametrize("step", [6, 9, 27])  # the last checkpoint is in mid-epoch, after an epoch, or after both
 @pytest.mark.parametrize("options", [{"strategy": "averaging"}, {"strategy": "diloco", "every": 5}], ids=str)
 def test_resumed_run_equals_an_uninterrupted_one(tmp_path, monkeypatch, options, step):
-    monkeypatch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)
+    monkeypatch.setattr("anabranch.training.checkpoint.manager.CheckpointManager.is_due", lambda _: True)
     options = options | {"workers": 3, "max_steps": 29, "eval_every": 3, "warm_up_steps": 4, "schedule": "linear"}
     expected = train(**options)
     with pytest.raises(Crash):

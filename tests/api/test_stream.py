@@ -111,7 +111,7 @@ def test_exhausted_stream_restarts_from_the_beginning() -> None:
 @pytest.mark.core
 @pytest.mark.slow
 def test_run_on_a_stream_resumes_to_bitwise_identical_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)
+    monkeypatch.setattr("anabranch.training.checkpoint.manager.CheckpointManager.is_due", lambda _: True)
     options = OPTIONS | {"test": TEST, "steps_per_epoch": 5, "batch_size": 4, "epochs": 4, "workers": 2}
     uninterrupted = anabranch.fit(RecordingClassifier(), Counting(), **options)
 

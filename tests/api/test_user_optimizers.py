@@ -16,7 +16,7 @@ from anabranch.cli.main import main
 from anabranch.data import sharding
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.optim.factories import ScaledOptimizer
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.user_optimizer import supports_user_optimizer
 
 pytestmark = pytest.mark.slow
@@ -204,7 +204,7 @@ def crash(folder, **options):
 
     seen = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("anabranch.training.checkpoint.CheckpointManager.is_due", lambda _: True)
+        patch.setattr("anabranch.training.checkpoint.manager.CheckpointManager.is_due", lambda _: True)
         with pytest.raises(CrashError):
             fit(make_model(), out=folder, on_epoch=on_epoch, **options)
 

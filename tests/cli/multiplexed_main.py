@@ -12,7 +12,7 @@ import anabranch
 from anabranch.comm.multiplexed import MultiplexedWorld
 from anabranch.comm.processes import open_session
 from anabranch.optim import Rule
-from anabranch.strategies.catalogue import SELF_CONTAINED
+from anabranch.strategies.registry.catalogue import SELF_CONTAINED
 
 X = torch.rand(400, 12, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] * 3).long()

@@ -18,9 +18,9 @@ from anabranch.objectives.layerwise import build_contrastive_divergence, build_d
 from anabranch.optim import Rule
 from anabranch.training.config.schema import Config, Device
 from anabranch.training.config.tables import apply_tables
-from anabranch.training.data import load_data
-from anabranch.training.input_types import make_id_finder
-from anabranch.training.placed import place_on_device
+from anabranch.training.inputs.data import load_data
+from anabranch.training.inputs.placed import place_on_device
+from anabranch.training.inspection.input_types import make_id_finder
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
 from anabranch.training.run_directory import RunDirectory

@@ -31,7 +31,7 @@ from anabranch.comm.torch.group import LOOPBACK, Rendezvous, find_store, make_gr
 from anabranch.models import flat
 from anabranch.training.backend import ProcessBackend
 from anabranch.training.config.schema import Config, Device
-from anabranch.training.data import load_data
+from anabranch.training.inputs.data import load_data
 from anabranch.training.resolve import resolve
 from anabranch.training.trainer import Trainer
 from anabranch.utils.notices import Notice

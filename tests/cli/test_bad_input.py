@@ -25,7 +25,7 @@ from cli_helpers import (
 
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
-from anabranch.training.checkpoint import load_newest
+from anabranch.training.checkpoint.manager import load_newest
 from anabranch.training.resume import check_same_settings
 from anabranch.training.run_directory import RunDirectory
 

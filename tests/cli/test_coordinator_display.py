@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from anabranch.cli.coordinator import _watch
-from anabranch.comm.membership.board import Pulse
 from anabranch.comm.membership.job import Job
+from anabranch.comm.membership.store_client import Pulse
 
 
 def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):

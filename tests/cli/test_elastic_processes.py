@@ -16,7 +16,7 @@ from test_restarts import KILLED_MODEL
 
 from anabranch.cli.main import main
 from anabranch.errors import RunLost
-from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
+from anabranch.strategies.registry.catalogue import CATALOGUE, SELF_CONTAINED
 from anabranch.training import journal
 from anabranch.training.journal import RunJournal
 from anabranch.training.launch import run_with_restarts

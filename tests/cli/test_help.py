@@ -14,7 +14,7 @@ from anabranch.cli.help.summaries import OVERVIEW, SUMMARIES
 from anabranch.cli.main import COMMANDS, DATA_COMMANDS, main
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.comparison.options import CompareArguments
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.config.arguments import SimulateArguments, TrainArguments
 from anabranch.utils.command_line import list_options
 from anabranch.utils.option_names import to_standard_name

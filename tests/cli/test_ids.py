@@ -61,7 +61,7 @@ def test_resumed_run_scales_integer_inputs_as_the_original_run_did(
 ) -> None:
     Path("id_model.py").write_text(MODEL.replace("ids % 10", "ids.long() % 10"))
     with monkeypatch.context() as patch:
-        patch.setattr("anabranch.training.data.make_id_finder", lambda *_: None)
+        patch.setattr("anabranch.training.inputs.data.make_id_finder", lambda *_: None)
         assert train.main(TRAIN) == 0
     before = json.loads(Path("run/summary.json").read_text())["weights_sha256"]
     Path("run/summary.json").unlink()

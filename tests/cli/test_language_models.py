@@ -18,7 +18,7 @@ from anabranch.errors import UsageError
 from anabranch.planning import profile_model
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config
-from anabranch.training.data import load_data
+from anabranch.training.inputs.data import load_data
 from anabranch.utils.notices import Notice
 
 WORDS = ["one", "two", "three", "four", "five", "six", "seven"]

@@ -341,7 +341,7 @@ def test_train_does_not_import_unneeded_heavy_modules(tmp_path: Path) -> None:
 def test_unexpected_error_prints_one_line_unless_traceback_is_enabled(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.data.load", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("anabranch.training.inputs.data.load", lambda *_, **__: 1 / 0)
     arguments = ["train", "--out", str(tmp_path / "run")]
     assert main(arguments) == 1
     stderr = capsys.readouterr().err

@@ -17,9 +17,9 @@ from anabranch.data import DataRecord
 from anabranch.data.formats.plain_text import ByteTokenizer, iter_text_chunks, read_text
 from anabranch.data.preparation import TextReading
 from anabranch.errors import DataError, UsageError
-from anabranch.training import text_data
 from anabranch.training.config.schema import Config
-from anabranch.training.data import load_data
+from anabranch.training.inputs import text_data
+from anabranch.training.inputs.data import load_data
 from anabranch.utils.notices import Notice
 
 GPT = "gpt:layers=1,width=8,heads=2,context=8"

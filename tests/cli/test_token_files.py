@@ -17,9 +17,9 @@ from anabranch.data.formats.token_files import inspect_token_files
 from anabranch.data.preparation import TextReading
 from anabranch.errors import DataError, UsageError
 from anabranch.strategies import Shard
-from anabranch.training import text_data
 from anabranch.training.config.schema import Config
-from anabranch.training.text_data import load_text_data
+from anabranch.training.inputs import text_data
+from anabranch.training.inputs.text_data import load_text_data
 
 GPT = "gpt:layers=1,width=8,heads=2,context=8"
 TEXT = " ".join(f"{n} leaves the river and joins it again." for n in range(150)).encode()[:5600]

@@ -17,7 +17,7 @@ from anabranch.cli.main import main
 from anabranch.data.formats import token_files
 from anabranch.errors import AnabranchError, DataError, UsageError
 from anabranch.training.config.schema import Config
-from anabranch.training.text_data import load_text_data
+from anabranch.training.inputs.text_data import load_text_data
 from anabranch.utils.notices import Notice
 
 CONTEXT, IDS_PER_FILE = 16, 1000

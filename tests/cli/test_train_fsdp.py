@@ -14,7 +14,7 @@ from cli_helpers import read_step_log
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
-from anabranch.training.checkpoint import TIME_LIMIT
+from anabranch.training.checkpoint.manager import TIME_LIMIT
 from anabranch.training.run_directory import list_checkpoints
 
 pytestmark = pytest.mark.processes

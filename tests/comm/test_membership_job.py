@@ -6,9 +6,9 @@ from dataclasses import asdict
 import pytest
 import torch
 
-from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Coordinator, read_heartbeat_seconds
 from anabranch.comm.membership.group import receive_state
 from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position, encode
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Coordinator, read_heartbeat_seconds
 from anabranch.errors import CommunicationError, UsageError
 
 

@@ -26,7 +26,7 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import open_session
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 RANK = int(os.environ["RANK"])
 IS_PACKED = []

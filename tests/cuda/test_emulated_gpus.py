@@ -13,7 +13,7 @@ from site_threads import Coordinator
 from time_limits import scale_timeout
 
 from anabranch.cli.main import main
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 HERE = Path(__file__).parent
 ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")

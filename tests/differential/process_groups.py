@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 import anabranch
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import extra_state
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 WRAPPERS = {
     "plain": lambda module, group: DistributedDataParallel(module, process_group=group),

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
 from anabranch.errors import AnabranchError
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 STEPS = 22
 OVERFLOWS = [0, 4, STEPS - 1]  # the first step, the end of a round, and the last step

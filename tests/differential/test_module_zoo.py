@@ -22,7 +22,7 @@ from rank_pair import RankError, RankPair
 from sampling import sample_product
 from zoo_training import Method, Snapshot
 
-from anabranch.strategies.catalogue import SELF_CONTAINED
+from anabranch.strategies.registry.catalogue import SELF_CONTAINED
 
 FULL = {"sample": False, "full": True}[os.environ.get("ANABRANCH_DIFFERENTIAL", "sample")]
 METHODS = runs.synchronous_methods()

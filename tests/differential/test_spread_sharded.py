@@ -9,7 +9,8 @@ from rank_pair import RankPair
 from sharded_loops import Run
 from warm_python import python
 
-from anabranch.strategies import DiLoCo, StreamingDiLoCo, catalogue
+from anabranch.strategies import DiLoCo, StreamingDiLoCo
+from anabranch.strategies.registry import catalogue
 
 pytestmark = pytest.mark.processes
 

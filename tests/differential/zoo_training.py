@@ -34,7 +34,7 @@ from anabranch.data.sharding import epoch_batches, shard
 from anabranch.errors import Interrupted
 from anabranch.models import load_state_tensors
 from anabranch.optim import Rule
-from anabranch.strategies import catalogue
+from anabranch.strategies.registry import catalogue
 
 ROUND_STEPS = 5  # divides neither an epoch nor the run, so checkpoints and the end fall within a round
 STOP_EPOCH, SAVE_STEP = 2, 7

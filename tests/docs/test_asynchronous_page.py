@@ -8,7 +8,7 @@ from programs import has_no_mpi
 from running import Ran
 
 from anabranch.strategies import CATALOGUE
-from anabranch.strategies.catalogue import SELF_CONTAINED
+from anabranch.strategies.registry.catalogue import SELF_CONTAINED
 
 PAGE = "docs/asynchronous.md"
 

@@ -26,7 +26,7 @@ from shell import join_continued_lines
 from anabranch import Averaging
 from anabranch.cli.main import COMMANDS, _run_command
 from anabranch.errors import UsageError
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.utils.fields import option
 from anabranch.utils.option_names import STRATEGY_ALIASES, standardize_arguments
 

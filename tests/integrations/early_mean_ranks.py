@@ -10,7 +10,7 @@ import anabranch
 from anabranch.comm.compression import mean
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.early_mean import EarlyMean
-from anabranch.strategies import overlap
+from anabranch.strategies.sync import overlap
 from anabranch.utils.launch_info import get_launcher_rank
 
 RANK, BACKEND, STEPS = get_launcher_rank(), sys.argv[1], 6

@@ -20,8 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
 from anabranch.comm.long_link import LongLink
-from anabranch.comm.membership import lane
-from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
+from anabranch.comm.membership import protocol as lane
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Board
 from anabranch.errors import CommunicationError
 
 FOLDER = Path(sys.argv[1])

@@ -10,11 +10,11 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
-from anabranch.comm.membership import board
-from anabranch.comm.membership.board import HEARTBEAT_SECONDS, Board
+from anabranch.comm.membership import store_client as board
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Board
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
-from anabranch.strategies.site_terms import ELASTIC
+from anabranch.strategies.sync.shared_settings import ELASTIC
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 

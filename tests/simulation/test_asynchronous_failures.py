@@ -25,7 +25,7 @@ from anabranch.strategies import (
     Strategy,
     Task,
 )
-from anabranch.strategies.shard import SERVER_RANK
+from anabranch.strategies.runtime.shard import SERVER_RANK
 from anabranch.testing.tasks import make_shard, rbm
 
 EXAMPLES, EPOCHS, NAME = 60, 3, "layer"

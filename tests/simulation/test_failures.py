@@ -13,7 +13,7 @@ from anabranch.optim import Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, Load, Network, Nodes, Speed
 from anabranch.simulation.stage import SimulationContext
 from anabranch.strategies import EpochReport, FixedEpochs, NullJournal, Strategy, Task, strategy
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.testing.tasks import make_shard, rbm
 
 SCHEDULES, EXAMPLES, EPOCHS = 300, 60, 2

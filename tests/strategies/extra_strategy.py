@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Task
-from anabranch.strategies.declaration import declaration_of, declared
-from anabranch.strategies.evaluation_weights import mean_of
-from anabranch.strategies.rounds import Rounds
+from anabranch.strategies.registry.declaration import declaration_of, declared
+from anabranch.strategies.runtime.evaluation_weights import mean_of
+from anabranch.strategies.sync.rounds import Rounds
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

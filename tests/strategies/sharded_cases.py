@@ -17,8 +17,8 @@ import anabranch
 from anabranch.comm import mapped
 from anabranch.comm.shared_buffers import SharedBuffers
 from anabranch.optim import FlatOptimizer
-from anabranch.strategies import sharded_update
-from anabranch.training.checkpoint import CheckpointManager
+from anabranch.strategies.sync import sharded_update
+from anabranch.training.checkpoint.manager import CheckpointManager
 from anabranch.utils.launch_info import get_launcher_rank
 
 WORKERS = 3

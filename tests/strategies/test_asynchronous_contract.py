@@ -25,7 +25,7 @@ from anabranch.strategies import (
     TaskState,
     strategy,
 )
-from anabranch.strategies.catalogue import SELF_CONTAINED, Options
+from anabranch.strategies.registry.catalogue import SELF_CONTAINED, Options
 from anabranch.testing import check_strategy
 from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import TrafficJournal, classifier, pcd, quadratic, rbm, train

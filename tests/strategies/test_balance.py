@@ -9,7 +9,7 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Strategy
-from anabranch.strategies.balance import split_proportionally
+from anabranch.strategies.sync.balance import split_proportionally
 from anabranch.testing import synchronous
 from anabranch.testing.tasks import RankResult, classifier, make_shard, train_on
 from anabranch.types import Batch

@@ -6,7 +6,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Allreduce, Downpour, Elastic, FetchAdd, Hosting, Strategy, strategy
-from anabranch.strategies.catalogue import CATALOGUE, Options
+from anabranch.strategies.registry.catalogue import CATALOGUE, Options
 from anabranch.testing import asynchronous, synchronous
 from anabranch.testing.tasks import classifier, train
 

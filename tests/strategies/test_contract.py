@@ -11,7 +11,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Averaging, Hosting, Strategy, Task, strategy
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.testing import BrokenContract, check_strategy
 from anabranch.testing.synchronous import CHECKS, RULE, RULES, check_resumes_on
 from anabranch.testing.tasks import OBJECTIVES, classifier, train

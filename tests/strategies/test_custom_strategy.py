@@ -9,8 +9,8 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import CATALOGUE, Allreduce, Averaging, Strategy, strategy
-from anabranch.strategies.catalogue import Options, check_is_strategy, find, make_strategy
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.catalogue import Options, check_is_strategy, find, make_strategy
+from anabranch.strategies.runtime.task import Task
 from anabranch.testing import check_strategy
 from anabranch.types import Step
 

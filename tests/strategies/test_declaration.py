@@ -17,8 +17,8 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import BMUF, CATALOGUE, Task, strategy
-from anabranch.strategies.catalogue import Options, inspect_strategy, make_strategy
-from anabranch.strategies.declaration import declaration_of, declared
+from anabranch.strategies.registry.catalogue import Options, inspect_strategy, make_strategy
+from anabranch.strategies.registry.declaration import declaration_of, declared
 from anabranch.training.config.parallel import strategy_fields
 from anabranch.training.config.schema import GROUPS, Config, ParallelOptions
 from anabranch.types import Step

@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 import anabranch
 from anabranch.objectives import Accumulated, BackPropagation
 from anabranch.simulation.cluster import Cluster, Link, Network, Nodes, Speed
-from anabranch.strategies.overlap import _has_backward_pass
+from anabranch.strategies.sync.overlap import _has_backward_pass
 from anabranch.training.config.arguments import Arguments, parse
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables, to_toml_tables

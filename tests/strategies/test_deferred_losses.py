@@ -8,7 +8,8 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedWorld
 from anabranch.errors import DivergedError
-from anabranch.strategies import Allreduce, FixedEpochs, NullJournal, Task, task_state
+from anabranch.strategies import Allreduce, FixedEpochs, NullJournal, Task
+from anabranch.strategies.runtime import task_state
 from anabranch.testing.tasks import Quadratic, make_shard
 from anabranch.types import Batch, Step
 

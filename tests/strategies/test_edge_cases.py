@@ -28,7 +28,7 @@ from anabranch.strategies import (
     StreamingDiLoCo,
     TaskState,
 )
-from anabranch.strategies.fragments import Fragments
+from anabranch.strategies.sync.fragments import Fragments
 from anabranch.testing.tasks import CLASSES, FEATURES, Quadratic, classifier, make_shard, train, train_on
 from anabranch.training.config.tables import stored_config
 from anabranch.types import Batch

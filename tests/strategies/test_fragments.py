@@ -13,7 +13,7 @@ from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import StreamingDiLoCo
-from anabranch.strategies.fragments import Block
+from anabranch.strategies.sync.fragments import Block
 from anabranch.testing.tasks import make_shard, train, train_on
 
 SHAPES = [torch.Size(shape) for shape in [(1,), (7, 3), (2, 5), (4,)]]

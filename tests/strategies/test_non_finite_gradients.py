@@ -12,7 +12,7 @@ from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule, minimize
 from anabranch.seeding import generator
 from anabranch.strategies import FixedEpochs, Hosting, Sandblaster
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.testing.tasks import CLASSES, FEATURES, train
 
 CODECS = ("bf16", "int8", "fp4", "1bit", "topk:0.1")

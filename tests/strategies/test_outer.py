@@ -25,7 +25,7 @@ from anabranch.strategies import (
     Task,
     strategy,
 )
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.testing.tasks import Quadratic, classifier, make_shard, pcd, quadratic, rbm, train
 
 HALF = Rule("sgd", learning_rate=0.5)  # a step goes half of the way from W to the worker's one example

@@ -27,8 +27,8 @@ from anabranch.strategies import (
     Task,
     streaming_diloco,
 )
-from anabranch.strategies.outer import preview_outer_step
 from anabranch.strategies.signsgd import majority
+from anabranch.strategies.sync.outer import preview_outer_step
 from anabranch.testing.tasks import Quadratic, make_shard
 from anabranch.types import Batch
 from anabranch.utils import pieces

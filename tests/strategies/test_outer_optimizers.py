@@ -21,7 +21,7 @@ from anabranch.strategies import (
     StreamingDiLoCo,
     Task,
 )
-from anabranch.strategies.fragments import Fragments
+from anabranch.strategies.sync.fragments import Fragments
 from anabranch.testing import check_strategy
 from anabranch.testing.tasks import Quadratic
 

@@ -18,8 +18,8 @@ from anabranch.integrations.attachment import Settings
 from anabranch.optim import DEFAULT_RULE
 from anabranch.planning.candidates import parse_strategies
 from anabranch.strategies import CATALOGUE, Allreduce, Averaging, DiLoCo, Downpour, Gossip, Hosting, StreamingDiLoCo
-from anabranch.strategies.catalogue import SELF_CONTAINED
-from anabranch.strategies.parser import SERVER_OPTIONS, list_strategy_options, parse_strategy
+from anabranch.strategies.registry.catalogue import SELF_CONTAINED
+from anabranch.strategies.registry.parser import SERVER_OPTIONS, list_strategy_options, parse_strategy
 from anabranch.training.config.arguments import SimulateArguments, TrainArguments, as_config, parse
 from anabranch.training.config.parallel import ParallelOptions, StrategyOptions
 from anabranch.training.config.schema import OPTION_DECLARATIONS

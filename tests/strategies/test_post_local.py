@@ -20,7 +20,7 @@ from anabranch.strategies import (
     TaskState,
     strategy,
 )
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.testing.tasks import classifier, make_shard, pcd, quadratic, rbm, train
 
 RULE = Rule("sgd", learning_rate=0.1, momentum=0.9)

@@ -26,11 +26,11 @@ from anabranch.strategies import (
     Task,
     TaskState,
 )
-from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server import Add, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import Quorum, compute_pass_lengths
 from anabranch.strategies.parameter_server.shard_server import Worker
-from anabranch.strategies.shard import SERVER_RANK
+from anabranch.strategies.runtime.monitor import Throughput
+from anabranch.strategies.runtime.shard import SERVER_RANK
 from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step

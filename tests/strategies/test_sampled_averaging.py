@@ -8,7 +8,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule, minimize
 from anabranch.strategies import SampledAveraging, strategy
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.testing.tasks import Quadratic, classifier, examples, make_shard, quadratic, rbm, train
 from anabranch.types import Batch
 

@@ -15,8 +15,10 @@ from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.seeding import generator
-from anabranch.strategies import FixedEpochs, Task, catalogue, sharded_update
-from anabranch.strategies.task_state import find_lockstep_scope
+from anabranch.strategies import FixedEpochs, Task
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync import sharded_update
 from anabranch.testing import BrokenContract, check_strategy
 from anabranch.testing.synchronous import check_replicated, check_scopes
 from anabranch.testing.tasks import CLASSES, FEATURES, SavingJournal, classifier, make_shard

@@ -12,9 +12,10 @@ from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.seeding import generator
-from anabranch.strategies import Allreduce, FixedEpochs, Gossip, Task, catalogue
-from anabranch.strategies.declaration import Exchange, capabilities_of, declares_exchange, exchange_of
-from anabranch.strategies.native_allreduce import explain_strategy
+from anabranch.strategies import Allreduce, FixedEpochs, Gossip, Task
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import Exchange, capabilities_of, declares_exchange, exchange_of
+from anabranch.strategies.sync.native_allreduce import explain_strategy
 from anabranch.testing.tasks import make_shard, train
 
 RULE = Rule("sgd", 0.05, 0.5)

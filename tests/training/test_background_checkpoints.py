@@ -17,8 +17,8 @@ import anabranch
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import Interrupted, StorageError
 from anabranch.strategies import TaskState
-from anabranch.training import checkpoint_writer
-from anabranch.training.checkpoint import CheckpointManager, Progress, load_newest
+from anabranch.training.checkpoint import writer as checkpoint_writer
+from anabranch.training.checkpoint.manager import CheckpointManager, Progress, load_newest
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 
 PROGRESS = Progress({"task": "training"}, [], 0, [], 0, "")

@@ -7,10 +7,10 @@ import torch
 from devices import DEVICES
 
 from anabranch.data import Examples
-from anabranch.strategies.shard import Shard
+from anabranch.strategies.runtime.shard import Shard
 from anabranch.testing import tasks
-from anabranch.training import placed as module
-from anabranch.training.placed import DeviceExamples, TransferredRows, place_on_device
+from anabranch.training.inputs import placed as module
+from anabranch.training.inputs.placed import DeviceExamples, TransferredRows, place_on_device
 from anabranch.types import Batch
 
 N, WIDTH = 60, 6

@@ -70,7 +70,7 @@ def test_norm_covers_all_slices_of_a_sharded_update(tmp_path, monkeypatch):
     from anabranch.optim.partition import Partition
     from anabranch.training.run_directory import read_record
 
-    monkeypatch.setattr("anabranch.strategies.sharded_update.prefers_slices", lambda _: True)
+    monkeypatch.setattr("anabranch.strategies.sync.sharded_update.prefers_slices", lambda _: True)
     calls, original = [], Partition.compute_norm_of_slices
     monkeypatch.setattr(Partition, "compute_norm_of_slices", lambda *args: calls.append(1) or original(*args))
     expected = list_torch_norms(module := build(256))

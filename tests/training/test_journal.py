@@ -8,7 +8,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.strategies import Allreduce, Downpour, EpochReport, Hogwild, Hosting
 from anabranch.training import journal as module
 from anabranch.training.callbacks.base import Callback
-from anabranch.training.checkpoint import CheckpointManager
+from anabranch.training.checkpoint.manager import CheckpointManager
 from anabranch.training.journal import RunJournal
 from anabranch.training.model_phases import _paused_fraction
 from anabranch.utils.signals import StopFlag

@@ -10,7 +10,7 @@ from anabranch.errors import UsageError
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.models.transformer import GPT
 from anabranch.optim import muon
-from anabranch.strategies import sharded_update
+from anabranch.strategies.sync import sharded_update
 from anabranch.training.muon import find_hidden_matrices
 from anabranch.utils.notices import Notice
 

@@ -11,8 +11,8 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.base import get_virtual_time
 from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import Interrupted, ReceiveTimeout
-from anabranch.strategies.shard import Shard
-from anabranch.training.data_servers import PREFETCH_DEPTH, DataServer, PrefetchedRows, Prefetcher
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.training.inputs.data_servers import PREFETCH_DEPTH, DataServer, PrefetchedRows, Prefetcher
 from anabranch.types import Batch
 
 N, BATCH, EPOCHS = 40, 5, 2

@@ -10,7 +10,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import CheckpointError, DataError
-from anabranch.training.data import check_same_data
+from anabranch.training.inputs.data import check_same_data
 from anabranch.training.run_directory import RunDirectory
 
 

@@ -15,7 +15,7 @@ from anabranch.models.shard_layout import ShardLayout
 from anabranch.models.state import state_tensors
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies import TaskState
-from anabranch.training.checkpoint import CheckpointManager, Progress, Sharding, load_newest
+from anabranch.training.checkpoint.manager import CheckpointManager, Progress, Sharding, load_newest
 from anabranch.training.run_directory import RunDirectory
 
 SHAPES = {name: torch.Size(shape) for name, shape in {"a": (7, 3), "b": (2,), "c": (1, 2, 2), "d": (5, 1)}.items()}

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import torch
 
 from anabranch.comm.torch.communicator import TorchCommunicator
-from anabranch.strategies.monitor import TaskState
-from anabranch.training import checkpoint
+from anabranch.strategies.runtime.monitor import TaskState
+from anabranch.training.checkpoint import manager as checkpoint
 from anabranch.training.run_directory import RunDirectory
 
 

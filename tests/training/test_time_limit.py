@@ -12,7 +12,7 @@ from torch import nn
 import anabranch
 from anabranch.cli.main import main
 from anabranch.training import journal
-from anabranch.training.checkpoint import TIME_LIMIT
+from anabranch.training.checkpoint.manager import TIME_LIMIT
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.notices import Notice

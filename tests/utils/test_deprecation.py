@@ -6,7 +6,7 @@ import torch
 from anabranch.errors import flag
 from anabranch.models import DBN, RBM
 from anabranch.strategies import NullJournal
-from anabranch.strategies.monitor import get_hook
+from anabranch.strategies.runtime.monitor import get_hook
 from anabranch.utils.notices import Notice, notice
 
 

@@ -22,7 +22,7 @@ from anabranch.models.convolutional.modules import Codes, LocallyConnected, Part
 from anabranch.models.flat import build_uninitialized
 from anabranch.models.state import state_tensors
 from anabranch.training.build import build_unchecked_model
-from anabranch.training.model_checks import find_input_shape
+from anabranch.training.inspection.model_checks import find_input_shape
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice

@@ -31,7 +31,7 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.simulation.cluster import Cluster
-from anabranch.strategies.parser import StrategyLike
+from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import DEFAULT_STRATEGY

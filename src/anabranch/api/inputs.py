@@ -37,26 +37,26 @@ from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import UserStrategy
+from anabranch.strategies.registry.catalogue import UserStrategy
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import Config
-from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
-from anabranch.training.input_types import InputTrace, make_id_finder
-from anabranch.training.model_advice import suggesting_language_model
-from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
-from anabranch.training.old_widths import match_model_width
-from anabranch.training.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
-from anabranch.training.partitions import (
+from anabranch.training.inputs.data import log_dataset, make_config_id_finder, with_validation
+from anabranch.training.inputs.partitions import (
     check_one_worker_per_process,
     check_partitioned,
     pool_partitions,
     with_partition_info,
 )
+from anabranch.training.inputs.text_data import check_text_inputs, load_text_data
+from anabranch.training.inspection.input_types import InputTrace, make_id_finder
+from anabranch.training.inspection.model_checks import check_user_module, limit_trial_batch, reshape_for_module
+from anabranch.training.inspection.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
+from anabranch.training.model_advice import suggesting_language_model
+from anabranch.training.old_widths import match_model_width
 from anabranch.training.plans import strategy_factory
 from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
-from anabranch.training.text_data import check_text_inputs, load_text_data
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.strategies import Stopping
-from anabranch.strategies.stopping import BySteps
+from anabranch.strategies.runtime.stopping import BySteps
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.signals import StopFlag
 

@@ -26,11 +26,11 @@ from anabranch.objectives.evaluation.losses import MeanLoss, measure_loss
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
-from anabranch.training.data import check_data_unchanged
+from anabranch.training.inputs.data import check_data_unchanged
+from anabranch.training.inputs.text_data import get_text_reading, load_text_data, read_windows
 from anabranch.training.language import get_context, get_vocabulary, load_tokenizer
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import check_data_exists
-from anabranch.training.text_data import get_text_reading, load_text_data, read_windows
 from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger

@@ -32,8 +32,8 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import FixedEpochs, Monitor, Shard, Stopping, Task
 from anabranch.training.config.defaults import default_batch_size
 from anabranch.training.config.schema import Config
-from anabranch.training.input_types import make_id_finder
-from anabranch.training.model_checks import check_user_module
+from anabranch.training.inspection.input_types import make_id_finder
+from anabranch.training.inspection.model_checks import check_user_module
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.plans import TRAINING
 from anabranch.training.supervise import supervised_seed

@@ -9,8 +9,8 @@ from anabranch.api.inputs import FitInputs, make_trial_strategy
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, customize_cluster
-from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, format_strategy, inspect_strategy
-from anabranch.strategies.declaration import capabilities_of, rule_of
+from anabranch.strategies.registry.catalogue import UserStrategy, check_is_strategy, format_strategy, inspect_strategy
+from anabranch.strategies.registry.declaration import capabilities_of, rule_of
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.resolution import with_default_scale

@@ -34,7 +34,7 @@ from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import logits_of
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import find_input_shape
+from anabranch.training.inspection.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.notices import notice, skip_repeated_notices

@@ -24,7 +24,7 @@ from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, count_batc
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.training.callbacks.progress import log_progress
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import find_input_shape, run_trial_forward, trial_rows
+from anabranch.training.inspection.model_checks import find_input_shape, run_trial_forward, trial_rows
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import is_data_missing
 from anabranch.types import Batch

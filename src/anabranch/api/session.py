@@ -43,11 +43,11 @@ from anabranch.simulation.sweep import describe_unused_network
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
-from anabranch.training.checkpoint import load_virtual_times
+from anabranch.training.checkpoint.manager import load_virtual_times
 from anabranch.training.config.schema import Config
-from anabranch.training.data import check_table_encoding
 from anabranch.training.device import resolve_device, using_device
-from anabranch.training.model_checks import check_not_sharded
+from anabranch.training.inputs.data import check_table_encoding
+from anabranch.training.inspection.model_checks import check_not_sharded
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up

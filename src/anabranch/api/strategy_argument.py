@@ -11,9 +11,9 @@ from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config, describe_strategy
 from anabranch.errors import EntryPoint, UsageError, flag
 from anabranch.optim import Rule
-from anabranch.strategies.catalogue import CATALOGUE, UserStrategy, check_is_strategy
-from anabranch.strategies.declaration import has_default_rule, rule_of
-from anabranch.strategies.parser import (
+from anabranch.strategies.registry.catalogue import CATALOGUE, UserStrategy, check_is_strategy
+from anabranch.strategies.registry.declaration import has_default_rule, rule_of
+from anabranch.strategies.registry.parser import (
     ParsedStrategy,
     StrategyLike,
     list_strategy_options,

@@ -15,7 +15,7 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.model_checks import preserving_module_and_rng, run_trial_forward
+from anabranch.training.inspection.model_checks import preserving_module_and_rng, run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice

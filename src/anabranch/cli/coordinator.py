@@ -13,8 +13,8 @@ from typing import Annotated
 import tyro
 from torch._C._distributed_c10d import TCPStore
 
-from anabranch.comm.membership.board import Board, Coordinator, Pulse
 from anabranch.comm.membership.job import Job, get_name, get_site
+from anabranch.comm.membership.store_client import Board, Coordinator, Pulse
 from anabranch.errors import UsageError
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, format_count, format_name_list, wrap_lines

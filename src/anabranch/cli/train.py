@@ -13,7 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
-from anabranch.strategies.catalogue import find
+from anabranch.strategies.registry.catalogue import find
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
 from anabranch.training.launch import (
     check_restarts,

@@ -20,7 +20,7 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, run_task
-from anabranch.strategies.declaration import Capabilities
+from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Epoch
 from anabranch.training.device import resolve_matmul

@@ -60,13 +60,13 @@ from anabranch.strategies import (
     Strategy,
     TaskState,
 )
-from anabranch.strategies.catalogue import find
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.monitor import ProgressCheck
+from anabranch.strategies.registry.catalogue import find
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.monitor import ProgressCheck
 from anabranch.training.backend import make_backend
 from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch
-from anabranch.training.checkpoint import MemoryCheckpoints
+from anabranch.training.checkpoint.manager import MemoryCheckpoints
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import Config, Device, ParallelOptions

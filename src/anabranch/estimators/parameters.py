@@ -20,8 +20,8 @@ from anabranch.models import Activation
 from anabranch.objectives.base import Precision
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import CATALOGUE, Strategy
-from anabranch.strategies.catalogue import name_of
-from anabranch.strategies.declaration import capabilities_of, check_declared_ranges, rule_of
+from anabranch.strategies.registry.catalogue import name_of
+from anabranch.strategies.registry.declaration import capabilities_of, check_declared_ranges, rule_of
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import DefaultsMode, TrainingOptions
 from anabranch.utils.fields import DefaultFloat, to_stored_options

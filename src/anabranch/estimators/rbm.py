@@ -48,7 +48,7 @@ from anabranch.objectives.evaluation.partition import (
 from anabranch.objectives.likelihood import init_biases_from_mean
 from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.registry.catalogue import Options
 from anabranch.training.callbacks.base import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions
 from anabranch.training.device import resolve_device, using_device

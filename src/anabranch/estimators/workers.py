@@ -22,10 +22,10 @@ from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import wrap_rows
 from anabranch.estimators.parameters import RandomState, get_int_parameter, get_parameter, random_state_to_seed
 from anabranch.strategies import Shard, Strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.device import using_device
-from anabranch.training.partitions import check_one_worker_per_process, check_partitioned, gather_partition_sizes
+from anabranch.training.inputs.partitions import check_one_worker_per_process, check_partitioned, gather_partition_sizes
 from anabranch.training.world import count_process_cores, resolve_backend
 from anabranch.utils.cores import choose_thread_count
 from anabranch.utils.launch_info import (

@@ -23,11 +23,11 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard
 from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
-from anabranch.training.checkpoint import CheckpointManager, MemoryCheckpoints
+from anabranch.training.checkpoint.manager import CheckpointManager, MemoryCheckpoints
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_matmul
+from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.journal import RunJournal
-from anabranch.training.placed import place_on_device
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import pretrain
 from anabranch.training.setup import broadcast_matmul_choice

@@ -23,9 +23,9 @@ from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
 from anabranch.optim.stored import is_plain_value
-from anabranch.strategies import catalogue
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.parser import StrategyLike, split_keywords
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.registry.parser import StrategyLike, split_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
 from anabranch.integrations.spread.interface import Spread
-from anabranch.strategies.parser import StrategyLike
+from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.notices import notice
 
 __all__ = ["SpreadCallback"]

@@ -18,8 +18,8 @@ from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, check_not_sharded
 from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.spread.interface import Spread
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.parser import StrategyLike
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
 

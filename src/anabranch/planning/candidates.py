@@ -9,8 +9,8 @@ from anabranch.optim import Rule
 from anabranch.planning.loss import CODECS, PERIODS
 from anabranch.planning.measured_steps import ComparedStrategy, MeasuredSteps
 from anabranch.strategies import PostLocal, Strategy
-from anabranch.strategies.declaration import declared_flags, get_capabilities
-from anabranch.strategies.parser import (
+from anabranch.strategies.registry.declaration import declared_flags, get_capabilities
+from anabranch.strategies.registry.parser import (
     ParsedStrategy,
     Strategies,
     list_strategies,

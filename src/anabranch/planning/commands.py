@@ -17,9 +17,9 @@ from anabranch.planning.topology import Topology
 from anabranch.simulation.parallelism import WorkerLayout
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Strategy
-from anabranch.strategies.declaration import declared_flags, get_capabilities
-from anabranch.strategies.parser import ParsedStrategy
-from anabranch.strategies.site_terms import describe_strategy
+from anabranch.strategies.registry.declaration import declared_flags, get_capabilities
+from anabranch.strategies.registry.parser import ParsedStrategy
+from anabranch.strategies.sync.shared_settings import describe_strategy
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.resolution import SITE_CHECKPOINT_SECONDS
 from anabranch.utils.option_names import to_standard_value

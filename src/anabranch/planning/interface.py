@@ -5,7 +5,7 @@ from os import PathLike, fspath
 from os.path import exists, expanduser
 from typing import Any
 
-from anabranch.comm.membership.board import Coordinator
+from anabranch.comm.membership.store_client import Coordinator
 from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag, using_python_option_names
 from anabranch.planning.candidates import SEARCHED, list_compared, parse_strategies
@@ -19,7 +19,7 @@ from anabranch.planning.result import Plan
 from anabranch.planning.topology import replace_gpu, resize_cluster
 from anabranch.planning.workers import divide_cluster
 from anabranch.simulation.cluster import Cluster, customize_cluster
-from anabranch.strategies.parser import Strategies
+from anabranch.strategies.registry.parser import Strategies
 from anabranch.utils.keywords import suggesting_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger

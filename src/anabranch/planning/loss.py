@@ -16,7 +16,7 @@ from anabranch.comm.compression import NONE
 from anabranch.planning.figures import MARGIN
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, DiLoCo, Strategy, StreamingDiLoCo
-from anabranch.strategies.declaration import get_capabilities
+from anabranch.strategies.registry.declaration import get_capabilities
 from anabranch.utils.formatting import format_large_count
 
 LAW = 0.00625, 0.232, 0.414, 0.00489

@@ -12,7 +12,7 @@ from anabranch.simulation.cluster.units import describe_implausible_values
 from anabranch.simulation.parallelism import WorkerLayout
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Strategy
-from anabranch.strategies.declaration import declared_flags, get_capabilities, rule_of
+from anabranch.strategies.registry.declaration import declared_flags, get_capabilities, rule_of
 from anabranch.utils.formatting import format_count
 
 _FEW_ROUNDS = 20

@@ -21,9 +21,9 @@ from anabranch.simulation.parallelism import StepEstimate
 from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, Strategy
-from anabranch.strategies.catalogue import name_of
-from anabranch.strategies.parser import ParsedStrategy
-from anabranch.strategies.site_terms import ELASTIC
+from anabranch.strategies.registry.catalogue import name_of
+from anabranch.strategies.registry.parser import ParsedStrategy
+from anabranch.strategies.sync.shared_settings import ELASTIC
 from anabranch.utils.formatting import format_count
 from anabranch.utils.status import logger
 

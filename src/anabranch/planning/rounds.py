@@ -28,10 +28,10 @@ from anabranch.simulation.profiles import ModelProfile
 from anabranch.simulation.stage import ClusterBackend, SimulationContext
 from anabranch.simulation.timing import PlaceholderRows, time_task
 from anabranch.strategies import NullJournal, Strategy, Task
-from anabranch.strategies.declaration import get_capabilities
-from anabranch.strategies.shard import Shard
-from anabranch.strategies.stopping import FixedEpochs
-from anabranch.strategies.task_state import Scope
+from anabranch.strategies.registry.declaration import get_capabilities
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.stopping import FixedEpochs
+from anabranch.strategies.runtime.task_state import Scope
 from anabranch.training.plans import TRAINING
 from anabranch.types import Batch
 

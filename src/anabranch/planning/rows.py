@@ -7,7 +7,7 @@ from anabranch.planning.bandwidth import StepTimeCurve
 from anabranch.planning.figures import TARGET_UTILIZATION, PlanRow
 from anabranch.planning.rounds import Cost, RoundSimulator
 from anabranch.simulation.sweep import compute_speed_up
-from anabranch.strategies.declaration import get_capabilities
+from anabranch.strategies.registry.declaration import get_capabilities
 
 _UNLIMITED = 1e18  # bytes per second
 

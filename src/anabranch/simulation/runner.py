@@ -28,11 +28,11 @@ from anabranch.simulation.sweep import (
 from anabranch.simulation.timing import TimingTrainer, check_timing_only
 from anabranch.simulation.trace import write_trace
 from anabranch.training.callbacks.progress import Display, make_display
-from anabranch.training.checkpoint import load_virtual_times
+from anabranch.training.checkpoint.manager import load_virtual_times
 from anabranch.training.config.resolution import resolve_strategy
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import to_toml_tables
-from anabranch.training.data import load_data
+from anabranch.training.inputs.data import load_data
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_same_settings, find_changed_settings, inherit_settings, load_run_config
 from anabranch.training.run import ResolvedRun

@@ -22,12 +22,12 @@ from anabranch.simulation.cost_wrappers import TimingOnlyObjective, make_timing_
 from anabranch.simulation.loads import VariableLoad
 from anabranch.simulation.stage import ClusterBackend
 from anabranch.strategies import EpochReport, NullJournal, Strategy, Task, TaskState, run_task
-from anabranch.strategies.shard import Shard
+from anabranch.strategies.runtime.shard import Shard
 from anabranch.training.allreduce import open_allreduce
 from anabranch.training.build import build_for_shapes
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.callbacks.progress import Display
-from anabranch.training.data_servers import Prefetcher, run_with_data_servers, with_prefetching
+from anabranch.training.inputs.data_servers import Prefetcher, run_with_data_servers, with_prefetching
 from anabranch.training.model_phases import ResolvedPhases, collate_separately
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed

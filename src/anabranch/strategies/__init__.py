@@ -15,7 +15,6 @@ from anabranch.strategies.base import (
     run_task,
 )
 from anabranch.strategies.bmuf import BMUF
-from anabranch.strategies.catalogue import CATALOGUE, strategy
 from anabranch.strategies.decoupled_diloco import DecoupledDiLoCo
 from anabranch.strategies.demo import DeMo
 from anabranch.strategies.diloco import DiLoCo
@@ -24,7 +23,11 @@ from anabranch.strategies.elastic import Elastic, ElasticSync
 from anabranch.strategies.fetch_push import FetchAdd, FetchPut
 from anabranch.strategies.gossip import Gossip
 from anabranch.strategies.hogwild import Hogwild
-from anabranch.strategies.monitor import (
+from anabranch.strategies.parameter_server.hosting import Hosting
+from anabranch.strategies.post_local import PostLocal
+from anabranch.strategies.project_adam import ProjectAdam
+from anabranch.strategies.registry.catalogue import CATALOGUE, strategy
+from anabranch.strategies.runtime.monitor import (
     EpochReport,
     Journal,
     Monitor,
@@ -33,17 +36,14 @@ from anabranch.strategies.monitor import (
     TaskState,
     Throughput,
 )
-from anabranch.strategies.parameter_server.hosting import Hosting
-from anabranch.strategies.post_local import PostLocal
-from anabranch.strategies.project_adam import ProjectAdam
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.stopping import Convergence, FixedEpochs, Patience, Stopping
+from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sampled_averaging import SampledAveraging
 from anabranch.strategies.sandblaster import Sandblaster
-from anabranch.strategies.shard import Shard
 from anabranch.strategies.signsgd import SignSGD
 from anabranch.strategies.slowmo import SlowMo
-from anabranch.strategies.stopping import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.streaming_diloco import StreamingDiLoCo
-from anabranch.strategies.task import Task
 
 __all__ = [
     "ADMM",

@@ -28,8 +28,8 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.admm_parts import PenaltySchedule, TiedPart
-from anabranch.strategies.declaration import Exchange, declared
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

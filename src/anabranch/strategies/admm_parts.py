@@ -28,7 +28,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.objectives.base import OutputLoss
 from anabranch.optim import FlatOptimizer
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 
 _MIN_STEP = 1e-4
 """Minimum step size of the copies, so that they can move even when they are all 0, as with inactive units."""

@@ -25,14 +25,14 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE, check_compression, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import Exchange, declared
-from anabranch.strategies.overlap import resolve_overlap
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check_push
-from anabranch.strategies.sending import PUSH_HELP, Averager, balance_option, compress_option
-from anabranch.strategies.sharded_update import ShardedUpdate, can_shard
-from anabranch.strategies.task import Task
-from anabranch.strategies.task_state import find_lockstep_scope
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync.balance import LoadBalancer
+from anabranch.strategies.sync.overlap import resolve_overlap
+from anabranch.strategies.sync.sending import PUSH_HELP, Averager, balance_option, compress_option
+from anabranch.strategies.sync.sharded_update import ShardedUpdate, can_shard
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import DefaultFalse, option
 

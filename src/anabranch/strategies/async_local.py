@@ -19,8 +19,6 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
-from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.syncer import (
     SYNCER,
@@ -30,8 +28,10 @@ from anabranch.strategies.parameter_server.syncer import (
     create_syncer_role,
     grace_option,
 )
-from anabranch.strategies.sending import compress_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.outer import momentum_option, rate_option
+from anabranch.strategies.sync.sending import compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

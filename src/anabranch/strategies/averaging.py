@@ -6,7 +6,7 @@ Algorithm 1).
 
     (1*) W⁰ = rand; D = D₁ ∪ … ∪ D_k      the model's initial weights; `sharding.shard`, the same on every rank
     (2)  D_j, W⁰ to every rank j          the task's shard; a broadcast
-    (3)  rank j trains alone              `every` batches, or one epoch of its shard: `rounds.py`
+    (3)  rank j trains alone              `every` batches, or one epoch of its shard: `sync/rounds.py`
     (4)  ΔW_j to the master               ⎫
     (5*) ΔW = 1/k Σ ΔW_j;  W += ΔW        ⎬ one allreduce: no rank is special, the arithmetic is the same
     (6)  W to every rank                  ⎭
@@ -35,10 +35,11 @@ from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.balance import LoadBalancer
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import extrapolate_mean, mean_of
-from anabranch.strategies.outer import (
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.evaluation_weights import extrapolate_mean, mean_of
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.balance import LoadBalancer
+from anabranch.strategies.sync.outer import (
     average_updates,
     check_outer_optimizer,
     make_outer_optimizer,
@@ -46,9 +47,14 @@ from anabranch.strategies.outer import (
     outer_step,
     preview_round,
 )
-from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, balance_option, compress_option, gather_shard_sizes, weight_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.sending import (
+    Averager,
+    balance_option,
+    compress_option,
+    gather_shard_sizes,
+    weight_option,
+)
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.pieces import iter_slices

@@ -9,8 +9,8 @@ from typing import Protocol
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.objectives import Objective
-from anabranch.strategies.monitor import Journal, NullJournal
-from anabranch.strategies.task import Task, keep_last_edits
+from anabranch.strategies.runtime.monitor import Journal, NullJournal
+from anabranch.strategies.runtime.task import Task, keep_last_edits
 from anabranch.types import Step
 
 

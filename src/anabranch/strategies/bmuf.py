@@ -11,7 +11,7 @@ optimization and blockwise model-update filtering". A block is the data that N w
     W_g(t) = W(t) + η Δ(t)                 Nesterov block momentum, which is the default here
 
 In terms of W_g, both variants are PyTorch's SGD on the gradient -G, with learning rate ζ, momentum η and velocity
--Δ/ζ: see `outer.py`. With η = 1 - 1/N and ζ = 1, an update is amplified by ζ / (1 - η) = N in total, as if the N
+-Δ/ζ: see `sync/outer.py`. With η = 1 - 1/N and ζ = 1, an update is amplified by ζ / (1 - η) = N in total, as if the N
 replicas had trained one after another. With one worker it is serial training.
 
 Deviations: η and ζ are constant. A replica's own momentum is never averaged or reset. The final weights are those that
@@ -25,10 +25,10 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.outer import train_in_rounds
-from anabranch.strategies.sending import compress_option, weight_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.outer import train_in_rounds
+from anabranch.strategies.sync.sending import compress_option, weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -29,9 +29,6 @@ from torch.nn import functional as F
 from anabranch.comm.base import Communicator
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.strategies.declaration import Exchange, declared
-from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.syncer import (
     SYNCER,
@@ -41,8 +38,11 @@ from anabranch.strategies.parameter_server.syncer import (
     create_syncer_role,
     grace_option,
 )
-from anabranch.strategies.sending import compress_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.fragments import Fragments, delay_option, fragments_option
+from anabranch.strategies.sync.outer import make_outer_rule, momentum_option, rate_option
+from anabranch.strategies.sync.sending import compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

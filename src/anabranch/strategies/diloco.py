@@ -8,7 +8,7 @@ Douillard et al. 2023, "DiLoCo: Distributed low-communication training of langua
             for inner step h = 1 … H
                 x ~ D_i;  L ← f(x, θ_i(t))
                 θ_i(t) ← InnerOpt(θ_i(t), ∇L)           `rule`; the paper's is AdamW (--optimizer adamw)
-        Δ(t) ← 1/k Σ (θ(t-1) - θ_i(t))                  `outer.py`
+        Δ(t) ← 1/k Σ (θ(t-1) - θ_i(t))                  `sync/outer.py`
         θ(t) ← OuterOpt(θ(t-1), Δ(t))                   SGD with Nesterov's momentum
 
 Each worker keeps the state of its InnerOpt across outer steps.
@@ -25,8 +25,9 @@ from anabranch.comm.compression import check_compression
 from anabranch.errors import flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.outer import (
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.outer import (
     check_outer_optimizer,
     make_outer_rule,
     momentum_option,
@@ -35,8 +36,7 @@ from anabranch.strategies.outer import (
     rate_option,
     train_in_rounds,
 )
-from anabranch.strategies.sending import compress_option, weight_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.sync.sending import compress_option, weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.notices import notice

@@ -35,14 +35,14 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.hosting import check_replicas, replica_option
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Descend, RateSchedule
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
-from anabranch.strategies.sending import PUSH_HELP, compress_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.sending import PUSH_HELP, compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -31,14 +31,14 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import overwriting
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add
-from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compress_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.evaluation_weights import overwriting
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.sending import Averager, compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -23,12 +23,12 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.objectives.base import loss_to_scalar
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add, Put
-from anabranch.strategies.sending import compress_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.sending import compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -19,9 +19,9 @@ from typing import Literal, get_args
 from anabranch.comm.base import Communicator, SizedTag, start_exchange
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
-from anabranch.strategies.evaluation_weights import mean_of
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.evaluation_weights import mean_of
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

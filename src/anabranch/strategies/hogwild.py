@@ -21,10 +21,10 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server import Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.update import Descend
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import option
 

@@ -12,8 +12,8 @@ from anabranch.data import sharding
 from anabranch.data.wrapped_rows import get_epoch_rows, has_computed_order, iter_row_batches
 from anabranch.errors import UsageError, flag
 from anabranch.strategies.averaging import Averaging
-from anabranch.strategies.shard import Shard
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import option
 

@@ -20,13 +20,13 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.allreduce import train_synchronous_epoch
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import mean_of
-from anabranch.strategies.outer import average_updates
-from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compress_option
-from anabranch.strategies.task import Task
-from anabranch.strategies.task_state import find_lockstep_scope
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.evaluation_weights import mean_of
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync.outer import average_updates
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.sending import Averager, compress_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -23,15 +23,15 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.downpour import WARM_START_HELP, Downpour
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.hosting import replica_option
 from anabranch.strategies.parameter_server.quorum import quorum_option
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.parameter_server.vectors import Push
-from anabranch.strategies.sending import PUSH_HELP
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.sending import PUSH_HELP
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -26,11 +26,16 @@ from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError, flag
 from anabranch.optim import Directions, minimize
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.outer import check_outer_optimizer, make_outer_optimizer, outer_optimizer_option, outer_step
-from anabranch.strategies.sending import Averager, weight_option
-from anabranch.strategies.shard import Draws
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.shard import Draws
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.outer import (
+    check_outer_optimizer,
+    make_outer_optimizer,
+    outer_optimizer_option,
+    outer_step,
+)
+from anabranch.strategies.sync.sending import Averager, weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

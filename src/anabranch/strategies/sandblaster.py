@@ -34,10 +34,10 @@ from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.batch import LBFGS, Backtracking, ConjugateGradients, Direction, Search, StrongWolfe
 from anabranch.strategies.batch import BatchPlan, run_batch_worker, run_coordinator, run_shard_server
-from anabranch.strategies.declaration import Exchange, declared
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.served import get_surviving_comm
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -21,10 +21,10 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression.torch_codecs import pack_bits, unpack_bits
 from anabranch.optim import Rule
-from anabranch.strategies.declaration import SIGNED_RULE, Exchange, declared
-from anabranch.strategies.signs import sign_update, weight_decay_option
-from anabranch.strategies.task import Task
-from anabranch.strategies.task_state import find_lockstep_scope
+from anabranch.strategies.registry.declaration import SIGNED_RULE, Exchange, declared
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync.signs import sign_update, weight_decay_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.pieces import iter_slices

@@ -22,12 +22,12 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import overwriting
-from anabranch.strategies.outer import momentum_option, rate_option
-from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compress_option, weight_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.evaluation_weights import overwriting
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.outer import momentum_option, rate_option
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.sending import Averager, compress_option, weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.pieces import iter_slices

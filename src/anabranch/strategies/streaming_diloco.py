@@ -33,10 +33,11 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
-from anabranch.strategies.declaration import Exchange, declared, describe_rounds
-from anabranch.strategies.evaluation_weights import overwriting
-from anabranch.strategies.fragments import Fragments, delay_option, fragments_option, locate_blocks
-from anabranch.strategies.outer import (
+from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
+from anabranch.strategies.runtime.evaluation_weights import overwriting
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.fragments import Fragments, delay_option, fragments_option, locate_blocks
+from anabranch.strategies.sync.outer import (
     check_outer_optimizer,
     copy_weights,
     iter_on_device,
@@ -49,9 +50,8 @@ from anabranch.strategies.outer import (
     rate_option,
     subtract,
 )
-from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import compress_option, compute_example_weight, weight_option
-from anabranch.strategies.task import Task
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.sending import compress_option, compute_example_weight, weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import DefaultTrue, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile

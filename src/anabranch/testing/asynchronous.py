@@ -18,7 +18,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import Interrupted, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import FixedEpochs, Hosting, Strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.testing.tasks import (
     EPOCHS,
     OBJECTIVES,

@@ -5,7 +5,7 @@ They run the checks in `synchronous.py` or `asynchronous.py`.
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, make_strategy
+from anabranch.strategies.registry.catalogue import UserStrategy, check_is_strategy, make_strategy
 from anabranch.testing import asynchronous, synchronous
 
 

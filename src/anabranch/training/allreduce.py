@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from anabranch.comm.base import Communicator
 from anabranch.comm.native import NativeCommunicator, using_allreduce
 from anabranch.errors import flag
-from anabranch.strategies.native_allreduce import explain_strategy, report_unused
+from anabranch.strategies.sync.native_allreduce import explain_strategy, report_unused
 from anabranch.training.backend import Backend
 from anabranch.training.run import ResolvedRun
 

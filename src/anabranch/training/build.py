@@ -34,8 +34,13 @@ from anabranch.seeding import derive_seed, generator, private_generators
 from anabranch.training.config.defaults import TABLE_MLP_SIZES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
+from anabranch.training.inspection.model_checks import (
+    MetaModuleError,
+    check_not_sharded,
+    check_user_module,
+    reshape_for_module,
+)
 from anabranch.training.language import build_language_model, resolve_language_model
-from anabranch.training.model_checks import MetaModuleError, check_not_sharded, check_user_module, reshape_for_module
 from anabranch.training.units import get_unit_groups
 from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.status import logger

@@ -32,7 +32,7 @@ from anabranch.training.build import (
     building_on_meta,
     drawing_initial_weights,
 )
-from anabranch.training.checkpoint_shards import Sharding
+from anabranch.training.checkpoint.shards import Sharding
 from anabranch.training.journal import RunJournal
 from anabranch.training.replica import LockstepJournal, ModelReplica, split_into_replicas
 from anabranch.training.run import NO_OBJECTS, ResolvedRun

@@ -28,7 +28,7 @@ from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks, list_user_hooks
 from anabranch.training.callbacks.recorder import LogPrefix, Recorder
 from anabranch.training.callbacks.trackers import TimeLimit
-from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
+from anabranch.training.checkpoint.manager import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
 from anabranch.training.work_meter import WorkMeter
 from anabranch.types import Step
 from anabranch.utils.notices import notice

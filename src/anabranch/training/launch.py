@@ -16,7 +16,7 @@ from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.progress import Display, StandbyDisplay, make_display
 from anabranch.training.config.arguments import TrainArguments
 from anabranch.training.config.schema import Config
-from anabranch.training.data import check_data_unchanged, load_data
+from anabranch.training.inputs.data import check_data_unchanged, load_data
 from anabranch.training.replica import describe_replica_ranks
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_data_exists, check_same_workers

@@ -2,8 +2,8 @@
 
 from anabranch.errors import flag
 from anabranch.strategies import Stopping, Strategy
-from anabranch.strategies.declaration import declares_exchange, exchange_of, rule_of
-from anabranch.strategies.stopping import BySteps
+from anabranch.strategies.registry.declaration import declares_exchange, exchange_of, rule_of
+from anabranch.strategies.runtime.stopping import BySteps
 from anabranch.training.config.checks import get_model_defaults, trains_by_steps
 from anabranch.training.config.schema import Config
 from anabranch.training.language import get_context

@@ -28,30 +28,35 @@ from anabranch.objectives.sharing import share_state
 from anabranch.optim.clipping import NormMode
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
-from anabranch.strategies.catalogue import name_of
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.task_state import OBJECTIVE
+from anabranch.strategies.registry.catalogue import name_of
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.task_state import OBJECTIVE
 from anabranch.training.allreduce import open_allreduce
 from anabranch.training.backend import Backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.callbacks.trackers import TensorBoardWriter, TimeLimit, Tracker
-from anabranch.training.checkpoint import CheckpointManager
+from anabranch.training.checkpoint.manager import CheckpointManager
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.data import check_same_data, pack_sample_weights
-from anabranch.training.data_servers import Prefetcher, make_training_rows, run_with_data_servers, with_prefetching
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
+from anabranch.training.inputs.data import check_same_data, pack_sample_weights
+from anabranch.training.inputs.data_servers import (
+    Prefetcher,
+    make_training_rows,
+    run_with_data_servers,
+    with_prefetching,
+)
+from anabranch.training.inputs.placed import place_on_device
+from anabranch.training.inspection.label_counting import share_label_counter
 from anabranch.training.journal import RunJournal
-from anabranch.training.label_counting import share_label_counter
 from anabranch.training.length import warn_about_length
-from anabranch.training.placed import place_on_device
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodMonitor, pretrain
 from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
 from anabranch.training.run import ResolvedRun, count_surviving_servers, get_surviving_ranks, run_on_leader
 from anabranch.training.run_directory import RunDirectory
-from anabranch.training.site import Site, make_site_shard
+from anabranch.training.site_run import Site, make_site_shard
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter

@@ -15,7 +15,7 @@ from anabranch.errors import DataError, UsageError, flag
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import run_trial_forward, trial_rows
+from anabranch.training.inspection.model_checks import run_trial_forward, trial_rows
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import Notice, notice
 

@@ -17,7 +17,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.llama import Transformer
 from anabranch.models.transformer import GPT
 from anabranch.strategies import Task
-from anabranch.strategies.catalogue import name_of
+from anabranch.strategies.registry.catalogue import name_of
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config

@@ -10,8 +10,8 @@ from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import UserStrategy, make_strategy
-from anabranch.strategies.declaration import Capabilities
+from anabranch.strategies.registry.catalogue import UserStrategy, make_strategy
+from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.training.config.phase import Draw, PhaseOptions
 from anabranch.training.config.schema import Config
 from anabranch.training.pretrain import Pretraining

@@ -42,12 +42,12 @@ from anabranch.strategies import (
     identity_wrapper,
     run_task,
 )
-from anabranch.strategies.declaration import exchange_of
-from anabranch.strategies.sending import check_runs_on_parts
-from anabranch.strategies.task import Measure
+from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.runtime.task import Measure
+from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.phase import Draw
-from anabranch.training.placed import place_on_device
+from anabranch.training.inputs.placed import place_on_device
 from anabranch.types import Batch
 from anabranch.utils.status import logger
 

@@ -32,7 +32,7 @@ from anabranch.models.parallel.team_sync import LockstepCommunicator
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.strategies import EpochReport, TaskState
 from anabranch.training.build import build_for_shapes, iter_classifier_layers, iter_model_layers
-from anabranch.training.checkpoint_shards import Sharding
+from anabranch.training.checkpoint.shards import Sharding
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name

@@ -35,8 +35,8 @@ from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.optim.settings import ADAMS
-from anabranch.strategies.declaration import rule_of
 from anabranch.strategies.one_process import OneProcess
+from anabranch.strategies.registry.declaration import rule_of
 from anabranch.training import plans
 from anabranch.training.build import (
     build_for_shapes,
@@ -51,11 +51,11 @@ from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_exce
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.resolution import describe_hyperparameters, resolve_defaults, resolve_strategy
 from anabranch.training.config.schema import Config
-from anabranch.training.data import apply_class_weights
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
-from anabranch.training.label_counting import find_label_counter
+from anabranch.training.inputs.data import apply_class_weights
+from anabranch.training.inspection.label_counting import find_label_counter
+from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.language import check_model_fits
-from anabranch.training.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.muon import describe_muon
 from anabranch.training.outer_settings import resolve_outer_settings
 from anabranch.training.plans import Phase

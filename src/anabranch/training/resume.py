@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from anabranch.data import SOURCES, Rules
 from anabranch.data.legacy.rules import CURRENT_RULES
 from anabranch.errors import UsageError, flag
-from anabranch.training.checkpoint_format import (
+from anabranch.training.checkpoint.format import (
     TIME_LIMIT,
     find_time_limited_checkpoint,
     reopen_checkpoint,

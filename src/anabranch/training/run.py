@@ -18,9 +18,9 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Hosting
-from anabranch.strategies.catalogue import UserStrategy
 from anabranch.strategies.parameter_server.membership import run_on_first_survivor
 from anabranch.strategies.parameter_server.served import get_surviving_comm
+from anabranch.strategies.registry.catalogue import UserStrategy
 from anabranch.training import plans
 from anabranch.training.build import ModelBuilder, build_dbn_classifier, build_model
 from anabranch.training.config.model import ModelDescription

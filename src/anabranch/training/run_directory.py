@@ -5,7 +5,7 @@
     data.json            fingerprint and preprocessing of the data
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     membership.jsonl     for a site of a job: one line per round, and per admission of this site
-    checkpoints/000007/  the newest checkpoints (see `checkpoint_format.py`)
+    checkpoints/000007/  the newest checkpoints (see `checkpoint/format.py`)
     frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model

@@ -33,11 +33,11 @@ from anabranch.optim.clipping import NormMode
 from anabranch.optim.user import OptimizerBuilder, UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
-from anabranch.strategies.declaration import exchange_of, rule_of
-from anabranch.strategies.monitor import ProgressCheck, TaskState
-from anabranch.strategies.sending import check_runs_on_parts
-from anabranch.strategies.task import Measure
-from anabranch.strategies.task_state import CORRECTION
+from anabranch.strategies.registry.declaration import exchange_of, rule_of
+from anabranch.strategies.runtime.monitor import ProgressCheck, TaskState
+from anabranch.strategies.runtime.task import Measure
+from anabranch.strategies.runtime.task_state import CORRECTION
+from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.training.muon import bind_muon
 from anabranch.utils.status import logger
 

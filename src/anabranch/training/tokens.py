@@ -22,9 +22,9 @@ from anabranch.errors import UsageError
 from anabranch.models.meta import MetaWeights, batch_for_meta, copy_to_meta
 from anabranch.objectives import Loss, Precision
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_of, loss_of
-from anabranch.training.input_types import without_compilation
+from anabranch.training.inspection.input_types import without_compilation
+from anabranch.training.inspection.model_checks import preserving_module_and_rng, trial_rows
 from anabranch.training.language import build_language_model, get_context
-from anabranch.training.model_checks import preserving_module_and_rng, trial_rows
 from anabranch.training.roofline import measure_peak_gflops
 from anabranch.training.run import ResolvedRun
 from anabranch.training.work_meter import MeasuredWork, WorkMeter

@@ -9,7 +9,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, trained_parameters
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.optim.user import TorchOptimizers, UserOptimizer
-from anabranch.strategies.declaration import Capabilities, declaration_of, rule_of
+from anabranch.strategies.registry.declaration import Capabilities, declaration_of, rule_of
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import ReplacedOptimizer
 from anabranch.training.plans import Phase

@@ -17,7 +17,7 @@ from anabranch.data import DataRecord, Examples, as_dataset, compute_fingerprint
 from anabranch.data.tables.encoding import Encoder
 from anabranch.data.targets import LogScaling, fit_target_scaling
 from anabranch.errors import DataError, UsageError
-from anabranch.training import partitions
+from anabranch.training.inputs import partitions
 from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")

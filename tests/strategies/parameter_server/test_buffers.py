@@ -21,7 +21,7 @@ from anabranch.simulation.stage import SimulationContext
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
 from anabranch.strategies.parameter_server.messages import pack_buffers, unpack_buffers
 from anabranch.testing.tasks import Quadratic, make_shard
-from anabranch.training.checkpoint import load_newest
+from anabranch.training.checkpoint.manager import load_newest
 from anabranch.types import Batch
 
 DTYPES = [torch.float32, torch.float64, torch.int64, torch.uint8, torch.bool, torch.bfloat16]

@@ -20,7 +20,7 @@ from anabranch.strategies.parameter_server.partition import Partition, Piece, ha
 from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, ShardStore, Update
-from anabranch.strategies.shard import SERVER_RANK
+from anabranch.strategies.runtime.shard import SERVER_RANK
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import get_args
 
 from anabranch.strategies import Downpour
-from anabranch.strategies.catalogue import inspect_strategy
+from anabranch.strategies.registry.catalogue import inspect_strategy
 from anabranch.training.config.checks import Need
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import to_toml_tables

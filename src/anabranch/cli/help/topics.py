@@ -8,7 +8,7 @@ import tyro
 from anabranch.cli.help.sections import Section, select_options
 from anabranch.errors import UsageError, unknown_name
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
-from anabranch.strategies.catalogue import CATALOGUE, find
+from anabranch.strategies.registry.catalogue import CATALOGUE, find
 from anabranch.training.config.arguments import find_values, list_custom_options
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import describe_strategies

@@ -14,8 +14,8 @@ from torch import Tensor
 from torch._C._distributed_c10d import Store, Work
 
 from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections
-from anabranch.comm.membership.board import Board
 from anabranch.comm.membership.job import Job
+from anabranch.comm.membership.store_client import Board
 from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect, make_group
 from anabranch.comm.torch.link import GlooLink
 from anabranch.comm.torch.messages import DTYPES

@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import PrefixStore
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.membership.group import run_in_background
 from anabranch.comm.membership.job import REGULAR, SITE_NAME, Arrival, Position, get_name
-from anabranch.comm.membership.lane import Committed, Lane, Proposal, Received, SiteSettings
+from anabranch.comm.membership.protocol import Committed, Lane, Proposal, Received, SiteSettings
 from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous

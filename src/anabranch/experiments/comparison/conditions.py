@@ -8,8 +8,8 @@ from anabranch.experiments.comparison.study import Cadence, get_first_rate
 from anabranch.experiments.comparison.terms import make_final_run
 from anabranch.models import DBN
 from anabranch.seeding import private_generators
-from anabranch.strategies.declaration import exchange_of
-from anabranch.strategies.stopping import BySteps
+from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.runtime.stopping import BySteps
 from anabranch.training.evaluator import Evaluator
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.status import hiding_status

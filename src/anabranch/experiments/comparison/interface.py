@@ -42,8 +42,8 @@ from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.experiments.output import write_html_report
 from anabranch.objectives import Loss
 from anabranch.simulation.cluster.units import format_link_option
-from anabranch.strategies.declaration import rule_of
-from anabranch.strategies.parser import Strategies, list_strategies, split_keywords
+from anabranch.strategies.registry.declaration import rule_of
+from anabranch.strategies.registry.parser import Strategies, list_strategies, split_keywords
 from anabranch.training.build import call_without_weights
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config

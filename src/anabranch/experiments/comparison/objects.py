@@ -33,8 +33,8 @@ from anabranch.seeding import private_generators
 from anabranch.simulation.rows import make_timing_row, make_training_row
 from anabranch.simulation.stage import ClusterBackend, SimulationContext
 from anabranch.simulation.sweep import FINISHED
-from anabranch.strategies.catalogue import UserStrategy, inspect_strategy
-from anabranch.strategies.declaration import Capabilities, rule_of
+from anabranch.strategies.registry.catalogue import UserStrategy, inspect_strategy
+from anabranch.strategies.registry.declaration import Capabilities, rule_of
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.callbacks.recorder import make_epoch_line
 from anabranch.training.config.model import ModelDescription

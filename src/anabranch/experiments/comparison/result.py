@@ -14,7 +14,7 @@ from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.experiments.comparison.verdict import format_conclusion
 from anabranch.experiments.comparison.writing import describe_caveats
 from anabranch.simulation.sweep import FINISHED, Row, compute_speed_up, describe_speed_up
-from anabranch.strategies.parser import list_strategy_options
+from anabranch.strategies.registry.parser import list_strategy_options
 from anabranch.training.config.schema import Config
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits

@@ -34,7 +34,7 @@ from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation
 from anabranch.simulation.sweep import Row, describe_unused_network
 from anabranch.training.config.schema import Config, RunOptions
 from anabranch.training.config.tables import apply_tables
-from anabranch.training.data import check_data_unchanged, load_data
+from anabranch.training.inputs.data import check_data_unchanged, load_data
 from anabranch.training.resume import find_changed_settings
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import count_usable_cores

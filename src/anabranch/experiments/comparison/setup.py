@@ -36,9 +36,9 @@ from anabranch.experiments.comparison.terms import (
 from anabranch.optim.settings import ADAMS
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.cluster.toml import with_saved_prices
-from anabranch.strategies.declaration import exchange_of
 from anabranch.strategies.one_process import OneProcess
-from anabranch.strategies.parser import Strategies
+from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.registry.parser import Strategies
 from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
@@ -46,9 +46,9 @@ from anabranch.training.config.defaults import SMALL_MODULE
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables
-from anabranch.training.data import load_data
 from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.evaluator import Evaluator
+from anabranch.training.inputs.data import load_data
 from anabranch.training.plans import Phase
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import find_newer_defaults, inherit_settings

@@ -11,9 +11,9 @@ from anabranch.data import CURRENT_RULES, Rules
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
 from anabranch.optim import Rule
-from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
-from anabranch.strategies.declaration import Capabilities, get_tuning_capabilities, has_default_rule, rule_of
-from anabranch.strategies.parser import (
+from anabranch.strategies.registry.catalogue import UserStrategy, find, inspect_strategy
+from anabranch.strategies.registry.declaration import Capabilities, get_tuning_capabilities, has_default_rule, rule_of
+from anabranch.strategies.registry.parser import (
     Strategies,
     StrategyLike,
     list_strategies,

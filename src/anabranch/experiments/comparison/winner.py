@@ -11,8 +11,8 @@ from anabranch.experiments.comparison.study import get_first_rate
 from anabranch.experiments.comparison.terms import Candidate, make_final_run
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import BETA_2, DECAYING
-from anabranch.strategies.declaration import rule_of
-from anabranch.strategies.parser import to_option_arguments
+from anabranch.strategies.registry.declaration import rule_of
+from anabranch.strategies.registry.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.phase import PhaseOptions

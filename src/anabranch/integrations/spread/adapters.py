@@ -22,8 +22,8 @@ from anabranch.models.flat import FlatParameters, is_dtensor, to_local
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
-from anabranch.strategies.evaluation_weights import store_evaluation_weights
-from anabranch.strategies.task_state import Scope
+from anabranch.strategies.runtime.evaluation_weights import store_evaluation_weights
+from anabranch.strategies.runtime.task_state import Scope
 from anabranch.types import Batch
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches

@@ -12,9 +12,10 @@ from anabranch.errors import UsageError
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
-from anabranch.strategies import Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, declared_flags, rule_of
-from anabranch.strategies.parser import StrategyLike, parse_strategy
+from anabranch.strategies import Strategy
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import SIGNED_RULE, capabilities_of, declared_flags, rule_of
+from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 
 
 def check_examples(examples: int | None, strategy: Strategy) -> None:

@@ -16,7 +16,7 @@ from anabranch.comm.torch.group import get_timeout
 from anabranch.errors import UsageError, unknown_name
 from anabranch.models.flat import trained_parameters
 from anabranch.strategies import Strategy
-from anabranch.strategies.native_allreduce import explain_strategy, report_unused
+from anabranch.strategies.sync.native_allreduce import explain_strategy, report_unused
 from anabranch.utils.launch_info import count_process_group_ranks
 
 

@@ -15,20 +15,21 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator, Op
-from anabranch.comm.membership.board import Coordinator
 from anabranch.comm.membership.job import Position, make_token
-from anabranch.comm.membership.lane import SiteSettings
 from anabranch.comm.membership.member import Membership, Rejoined, check_fixed_options, check_site_options
+from anabranch.comm.membership.protocol import SiteSettings
+from anabranch.comm.membership.store_client import Coordinator
 from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.connection import find_timeout
-from anabranch.integrations.spread.site import Site
-from anabranch.strategies import Strategy, catalogue
-from anabranch.strategies.site_terms import describe_module, describe_strategy
-from anabranch.strategies.sites import Sites, list_buffers
+from anabranch.integrations.spread.shard_group import Site
+from anabranch.strategies import Strategy
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.sync.elastic_group import Sites, list_buffers
+from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
 
 

@@ -36,9 +36,10 @@ from anabranch.models.flat import is_dtensor, to_local
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import broadcast_module, share_state
 from anabranch.optim.stored import pad_json
-from anabranch.strategies import Strategy, catalogue
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.parser import StrategyLike
+from anabranch.strategies import Strategy
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
@@ -46,9 +47,9 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
+    from anabranch.integrations.spread.shard_group import Site
     from anabranch.integrations.spread.sharded_state import ShardedState
-    from anabranch.integrations.spread.site import Site
-    from anabranch.strategies.sites import Sites
+    from anabranch.strategies.sync.elastic_group import Sites
 
 STATE_FORMAT = 4
 """The format version of `Spread.state_dict`.
@@ -233,7 +234,7 @@ def _check_same_arguments(comm: Communicator, strategy: Strategy, others: str) -
 def _open_site(module: nn.Module, undo: ExitStack) -> "Site | None":
     if not any(map(is_dtensor, module.parameters())):
         return None
-    from anabranch.integrations.spread.site import Site
+    from anabranch.integrations.spread.shard_group import Site
 
     return Site(module, undo)
 

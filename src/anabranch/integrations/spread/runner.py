@@ -35,18 +35,19 @@ from anabranch.integrations.spread.adapters import (
 from anabranch.integrations.spread.wrappers import BufferBroadcast, check_same_weights, has_newly_loaded_state
 from anabranch.models.flat import FlatParameters, split_into_views, to_local
 from anabranch.optim import FlatOptimizer
-from anabranch.strategies import Strategy, TaskState, catalogue
-from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.overlap import does_overlap_pay
-from anabranch.strategies.sending import check_runs_on_parts
-from anabranch.strategies.task_state import CORRECTION, MEMBERSHIP
+from anabranch.strategies import Strategy, TaskState
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.task_state import CORRECTION, MEMBERSHIP
+from anabranch.strategies.sync.overlap import does_overlap_pay
+from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
     from anabranch.integrations.spread.early_mean import EarlyMean
-    from anabranch.integrations.spread.site import Site
-    from anabranch.strategies.sites import Sites
+    from anabranch.integrations.spread.shard_group import Site
+    from anabranch.strategies.sync.elastic_group import Sites
 
 EDITS = "edits"
 _UNEQUAL_LOADS = (

@@ -19,7 +19,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.runner import EDITS, Runner
-from anabranch.integrations.spread.site import Site, distribute_like
+from anabranch.integrations.spread.shard_group import Site, distribute_like
 from anabranch.models.flat import is_dtensor, split_into_views, to_local
 from anabranch.optim.user import TorchOptimizers
 

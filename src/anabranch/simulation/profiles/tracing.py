@@ -20,8 +20,8 @@ from anabranch.objectives import Loss
 from anabranch.objectives.factors import linear_layers
 from anabranch.objectives.model_loss import call_module, logits_of, loss_of
 from anabranch.simulation.profiles.profile import LayerProfile
-from anabranch.training.input_types import without_compilation
-from anabranch.training.model_checks import preserving_module_and_rng
+from anabranch.training.inspection.input_types import without_compilation
+from anabranch.training.inspection.model_checks import preserving_module_and_rng
 from anabranch.types import Batch
 from anabranch.utils.imports import wrap_user_exception
 

@@ -30,7 +30,7 @@ from anabranch.strategies.parameter_server.transport import (
     WorkerTotals,
     sum_worker_totals,
 )
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
 _OVERDUE_FACTOR = 2.0  # a portion is overdue after this multiple of the typical duration

@@ -17,7 +17,7 @@ from anabranch.optim import Rule
 from anabranch.optim.batch import Direction, Search
 from anabranch.strategies.parameter_server.partition import Piece, contiguous
 from anabranch.strategies.parameter_server.transport import NumericRecord
-from anabranch.strategies.shard import Shard
+from anabranch.strategies.runtime.shard import Shard
 
 _DEFAULT_PORTIONS = 128  # portions per batch if no portion size is set
 

@@ -11,7 +11,7 @@ from anabranch.errors import PeerLost
 from anabranch.optim.batch import GRADIENT, POINT, LocalVectors, Terms
 from anabranch.strategies.batch.protocol import END, SAVE, BatchPlan, BatchTag, ReportKind, WorkReport
 from anabranch.strategies.parameter_server.epochs import broadcast_task_outcome
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 
 _NAMED_VECTORS = (POINT, GRADIENT)  # servers know these vectors by name, and all others by an ID from the coordinator
 

@@ -11,7 +11,7 @@ from anabranch.seeding import derive_seed
 from anabranch.strategies.batch.protocol import BatchPlan, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import FinalHeader
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 
 _WARM_START_BATCH = -1  # batch index from which the warm start derives its seeds
 _PROBE_EXAMPLES = (

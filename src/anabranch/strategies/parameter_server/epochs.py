@@ -16,7 +16,6 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import PeerLost, flag
-from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server.messages import Tag
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT, Quorum
 from anabranch.strategies.parameter_server.shard_server import TaskTracker, Worker
@@ -28,7 +27,8 @@ from anabranch.strategies.parameter_server.transport import (
     WorkerTotals,
     sum_worker_totals,
 )
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.monitor import Throughput
+from anabranch.strategies.runtime.task import Task
 
 _COUNTED = ("stop", "used", "lost", "begun_by_dead", "applied_of_dead")
 EpochEndCallback = Callable[[Callable[[], None], int, bool], None]

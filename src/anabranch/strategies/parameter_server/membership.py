@@ -16,7 +16,7 @@ from anabranch.strategies.parameter_server.hosting import find_replica_group
 from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload
 from anabranch.strategies.parameter_server.replicated.replication import Snapshot
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 
 SNAPSHOT = "copies."
 """The key prefix under which checkpoints store the servers' optimizer state."""

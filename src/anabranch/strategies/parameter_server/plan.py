@@ -12,7 +12,7 @@ from anabranch.strategies.parameter_server.quorum import check_quorum
 from anabranch.strategies.parameter_server.replica import Replica
 from anabranch.strategies.parameter_server.update import Descend, Update
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
 Work = Callable[[Task, Replica], Iterator[Step]]

@@ -15,8 +15,8 @@ from anabranch.errors import UsageError, flag
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import Transport
-from anabranch.strategies.shard import Shard
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
 

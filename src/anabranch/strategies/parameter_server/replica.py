@@ -17,7 +17,7 @@ from anabranch.optim import clip
 from anabranch.strategies.parameter_server.quorum import QuorumBatches
 from anabranch.strategies.parameter_server.transport import SIGNALLED, Fetch, PushInfo, Transport, WorkerTotals
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, no_factors_error
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Batch, Step
 
 

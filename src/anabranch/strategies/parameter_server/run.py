@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
-from anabranch.strategies.evaluation_weights import swap_weights
 from anabranch.strategies.parameter_server.epochs import (
     EpochTracker,
     ThroughputMeter,
@@ -24,7 +23,8 @@ from anabranch.strategies.parameter_server.replicated.run import run_replicated
 from anabranch.strategies.parameter_server.served import run_with_servers
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals, combine_traffic
 from anabranch.strategies.parameter_server.update import Descend
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.evaluation_weights import swap_weights
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
 

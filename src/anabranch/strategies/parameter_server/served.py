@@ -35,7 +35,7 @@ from anabranch.strategies.parameter_server.replica import Replica, SharedReplica
 from anabranch.strategies.parameter_server.shard_server import RequestHandler, ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, Traffic
 from anabranch.strategies.parameter_server.update import ShardStore
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
 C = TypeVar("C", bound=Communicator)

@@ -34,8 +34,8 @@ from anabranch.strategies.parameter_server.messages import pack_buffers, unpack_
 from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
-from anabranch.strategies.sending import check_not_model_parallel
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.sending import check_not_model_parallel
 from anabranch.types import Step
 from anabranch.utils.fields import option
 

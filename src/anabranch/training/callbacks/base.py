@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from anabranch.errors import UsageError, find_closest_name
 from anabranch.strategies import EpochReport, Throughput
-from anabranch.strategies.monitor import is_user_code
+from anabranch.strategies.runtime.monitor import is_user_code
 from anabranch.types import Step
 from anabranch.utils.notices import notice
 

@@ -16,9 +16,9 @@ import tyro
 from anabranch.data import Rules
 from anabranch.data.sources import SOURCES
 from anabranch.errors import UsageError, flag, unknown_name
-from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
-from anabranch.strategies.declaration import FIELD_PREFIX, NONE_TEXT, CustomField
-from anabranch.strategies.parser import SERVER_OPTIONS, ParsedStrategy, parse_strategy, to_option_arguments
+from anabranch.strategies.registry.catalogue import UserStrategy, find, inspect_strategy
+from anabranch.strategies.registry.declaration import FIELD_PREFIX, NONE_TEXT, CustomField
+from anabranch.strategies.registry.parser import SERVER_OPTIONS, ParsedStrategy, parse_strategy, to_option_arguments
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import StrategyOptions
 from anabranch.training.config.resolution import with_default_scale

@@ -2,8 +2,8 @@
 
 from typing import Literal, get_args
 
-from anabranch.comm.membership.board import Coordinator
 from anabranch.comm.membership.member import check_fixed_options, check_site_options
+from anabranch.comm.membership.store_client import Coordinator
 from anabranch.errors import UsageError, flag
 from anabranch.models.compiling import check_compiler
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
@@ -12,9 +12,9 @@ from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import ADAMS, DECAYING
 from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import CATALOGUE, make_strategy
-from anabranch.strategies.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
-from anabranch.strategies.site_terms import describe_strategy
+from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
+from anabranch.strategies.registry.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
+from anabranch.strategies.sync.shared_settings import describe_strategy
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum

@@ -46,7 +46,7 @@ from dataclasses import dataclass, field
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.optim import RuleName
 from anabranch.optim.settings import ADAMS
-from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
+from anabranch.strategies.registry.declaration import SIGNED_RULE, Capabilities
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 

@@ -16,11 +16,11 @@ from anabranch.comm.launchers import World
 from anabranch.comm.native import AllreduceMode
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.plan import Cut
-from anabranch.strategies.catalogue import CATALOGUE
-from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
-from anabranch.strategies.parser import choose_hosting, needs_server_ranks
+from anabranch.strategies.registry.catalogue import CATALOGUE
+from anabranch.strategies.registry.declaration import Capabilities
+from anabranch.strategies.registry.parser import choose_hosting, needs_server_ranks
 from anabranch.utils.fields import DefaultFalse, DefaultStr, Option, option, options_of
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.option_names import (

@@ -14,8 +14,8 @@ from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.optim.settings import BETA_2
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
-from anabranch.strategies.declaration import Capabilities
-from anabranch.strategies.stopping import UNTIL_END, BySteps
+from anabranch.strategies.registry.declaration import Capabilities
+from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps
 from anabranch.training.config.defaults import (
     Heuristics,
     default_batch_size,

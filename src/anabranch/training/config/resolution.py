@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import flag
-from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.config.defaults import (
     DEFAULT_BATCH_SIZE,
     FEW_STEPS,

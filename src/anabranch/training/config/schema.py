@@ -24,8 +24,8 @@ from anabranch.objectives.base import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.optim.settings import BETA_2
-from anabranch.strategies.catalogue import Options, find
-from anabranch.strategies.declaration import Capabilities
+from anabranch.strategies.registry.catalogue import Options, find
+from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies

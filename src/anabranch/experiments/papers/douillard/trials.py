@@ -27,7 +27,7 @@ from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, P
 from anabranch.simulation.cost_wrappers import ChargedObjective, TimingOnlyObjective
 from anabranch.simulation.timing import PlaceholderRows
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.training.run_directory import SweepDirectory
 from anabranch.utils.files import make_folder, write_json
 

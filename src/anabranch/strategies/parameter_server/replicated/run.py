@@ -38,7 +38,7 @@ from anabranch.strategies.parameter_server.served import (
 )
 from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED
-from anabranch.strategies.task import Task
+from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
 

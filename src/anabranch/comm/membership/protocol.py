@@ -1,0 +1,524 @@
+"""One process's part in the protocol of `job.py`. It runs in a background thread, and touches no training state.
+
+Every loop here looks at the latest state of the job, and posts what is missing from it. None remembers what it has
+posted, so none needs to know whether the store or a connection was lost meanwhile.
+"""
+
+import hashlib
+import json
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.long_link import LinkMeter, LongLink, read_connections
+from anabranch.comm.membership.group import Connections, receive_state, run_in_background, send_state
+from anabranch.comm.membership.job import REGULAR, Arrival, Job, Position, get_name, get_site, make_token
+from anabranch.comm.membership.store_client import Board, Coordinator
+from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
+from anabranch.comm.torch.group import LOOPBACK, find_route_address
+from anabranch.errors import CommunicationError, UsageError
+from anabranch.utils.formatting import format_count, format_name_list
+
+T = TypeVar("T")
+Exchange = Callable[[LongLink | None], Any]
+"""A function that computes a round's result over the link to the other members, or alone. It may be called again."""
+
+_FIRST_CONTACT_SECONDS = 120.0
+_VERDICT_SECONDS = 1.0  # After a connection has broken, the heartbeats get this long to show whose fault it is.
+_SLOWEST_PREPARATION = 1e7  # elements per second that are copied and encoded before anything is sent
+_MAX_FAILURES = 2
+_TOLERANCE = 1e-3  # Different processors round differently, so the common weights may drift a little.
+
+
+@dataclass(frozen=True)
+class SiteSettings:
+    """The settings with which one process takes part in a job.
+
+    Attributes:
+        coordinator: The job's store.
+        site: ID of the site, NAME#TOKEN.
+        terms: Settings that must be equal on all sites, by the name under which an error reports them.
+        min_replicas: Number of sites below which the job waits.
+        deadline: Seconds that a round waits for a slow site, or None to wait as long as it makes progress.
+        is_fixed: Whether the job takes no more than `min_replicas` sites.
+        lane: Number of this process in its site.
+        lanes: Number of processes in the site.
+        founders: IDs of the sites that were started together with this one and hold the same state, including it.
+        address: IP address at which the other sites reach this process. Default: that which leads to the store.
+    """
+
+    coordinator: Coordinator
+    site: str
+    terms: Mapping[str, str]
+    min_replicas: int = 1
+    deadline: float | None = None
+    is_fixed: bool = False
+    lane: int = 0
+    lanes: int = 1
+    founders: Sequence[str] = ()
+    address: str = ""
+
+
+class Proposal(NamedTuple):
+    """A lane's part in a round. `length` and `sample`, a few of the common weights, must agree among the members."""
+
+    arrival: Arrival
+    length: int
+    sample: Sequence[float]
+    exchange: Exchange
+
+
+class Committed(NamedTuple):
+    """The `result` of a round, and the `job` that has committed it."""
+
+    job: Job
+    result: Any
+
+
+class Received(NamedTuple):
+    """The state of `job` that a member has sent, and the seconds that this took."""
+
+    job: Job
+    steps: int
+    tensors: dict[str, Tensor]
+    seconds: float
+
+
+class _Misfits(Exception):
+    """Some members cannot take part in the exchange. The argument has the reason for each one's number."""
+
+
+@dataclass
+class _Transfer:
+    """Work over `connections` that began at `since`, and when it was first seen to have failed."""
+
+    connections: Connections
+    future: Future[Any]
+    since: float = field(default_factory=time.monotonic)
+    failed_at: float | None = None
+
+    def find_failure(self, patience: float) -> str:
+        """Return why the work has failed or stalled for `patience` seconds, or "". Raise an unexpected error."""
+        now = time.monotonic()
+        if not self.future.done():
+            return "no data arrived" * (now - max(self.since, self.connections.active_at) > patience)
+        if not isinstance(error := self.future.exception(), RuntimeError | UsageError):
+            self.future.result()
+            return ""
+        self.failed_at = self.failed_at or now
+        return str(error).splitlines()[0] * (now - self.failed_at > _VERDICT_SECONDS)
+
+    @property
+    def has_result(self) -> bool:
+        return self.future.done() and self.future.exception() is None
+
+
+class Lane:
+    """The protocol for one process. Only one of its blocking methods may run at a time.
+
+    Attributes:
+        position: The identity of the state that the site holds.
+        max_bytes: The largest state that this process accepts.
+        is_outside: Whether the site waits to be admitted.
+        hindrance: What the site waits for, if that is not a round in flight, or "".
+    """
+
+    def __init__(self, settings: SiteSettings, position: Position) -> None:
+        self.settings, self.position, self.max_bytes = settings, position, 0
+        self.is_outside, self.hindrance, self.meter = False, "", LinkMeter()
+        self._site, self._process = settings.site, f"{settings.site}#{settings.lane}"
+        self._limit, self._connections_asked = read_join_seconds(), read_connections() or 0
+        text = json.dumps(dict(settings.terms) | {"the number of processes per site": str(settings.lanes)})
+        self._terms, self._digest = json.loads(text), hashlib.sha256(text.encode()).hexdigest()[:16]
+        self.address = settings.address or find_route_address([settings.coordinator.host]) or LOOPBACK
+        self.board = Board(settings.coordinator, self._process, (self._digest, text))
+        self.board.listen(self.address)
+        self._known: Job | None = None  # the job as it last was with this site as a member
+        self._connections: Connections | None = None
+        self._transfers: list[_Transfer] = []
+        self._has_seen_job, self._failed_receives, self._progress_at = False, 0, time.monotonic()
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Leave the job."""
+        self._is_closed = True
+        self.board.close()
+        for transfer in self._transfers:
+            transfer.connections.close()
+        # A thread that leaves Gloo while the interpreter exits would abort it.
+        wait([transfer.future for transfer in self._transfers], self.board.timeout)
+        self._transfers, self._connections = [], None
+
+    def tell(self, **status: object) -> None:
+        """Change what the heartbeat tells the other sites and the coordinator."""
+        self.board.status = self.board.status | status
+
+    def linger(self, members: Sequence[str]) -> None:
+        """Wait until the `members` know that the job has finished, because this process may be the store's host."""
+        board, deadline = self.board, time.monotonic() + self.board.timeout
+        self.tell(finished=True)
+        while time.monotonic() < deadline and board.unreachable_seconds < 1 + 3 * board.round_trip and board.job:
+            processes = [process for member in members for process in board.job.list_processes(member)]
+            pulses = [board.pulses[process] for process in processes if process in board.pulses]
+            if all(pulse.status.get("finished") or pulse.has_exited or pulse.silence > 2 for pulse in pulses):
+                return
+            time.sleep(0.02)
+
+    def list_waiting(self, job: Job) -> list[str]:
+        """Return the sites that wait to be admitted to `job`."""
+        pulses = self.board.pulses
+        sites = sorted({get_site(process) for process in job.roster} - set(job.members))
+        return [
+            site
+            for site in sites
+            if all(
+                (pulse := pulses.get(process)) and pulse.status.get("waits") == job.terms and pulse.silence < 1
+                for process in job.list_processes(site)
+            )
+            and not self._explain_failure(job, site)
+        ]
+
+    def find_place(self) -> Job | Received:
+        """Return the job once this site is a member, or the state with which it has become one."""
+        for job in self._follow():
+            if self._take_place(job) == "member":
+                self._drop_failed(job)
+                return job
+            if job.receiver == self._site and (received := self._receive(job)):
+                return received
+        raise AssertionError
+
+    def run_round(self, proposal: Proposal) -> Committed | Received | None:
+        """Take part in a round until it is committed.
+
+        If it continues without this site, return the state with which the site has been admitted again, or None if the
+        site's training is ending.
+        """
+        attempt, transfer, voted = None, None, None
+        arrived, since = set[str](), time.monotonic()
+        for job in self._follow():
+            if voted and job.last and (job.last.attempt, job.position.round) == (voted[0], self.position.round + 1):
+                self._known = job
+                return Committed(job, voted[1])
+            if job.attempt != attempt:
+                attempt, transfer = job.attempt, None
+            if self._connections and self._connections.name != job.group:
+                self._connections.close()
+                self._connections = None
+            if (place := self._take_place(job, is_ending=proposal.arrival.phase != REGULAR)) != "member":
+                if place == "outside" and proposal.arrival.phase != REGULAR:
+                    return None
+                if job.receiver == self._site and (received := self._receive(job)):
+                    return received
+                since = time.monotonic()
+                continue
+            if self._process not in job.arrivals:
+                self._post(job, "arrive", process=self._process, arrival=proposal.arrival)
+            arrived |= set(job.members) - set(job.list_absent())
+            since = time.monotonic() if job.receiver else since
+            if self._drop_failed(job) or self._drop_slow(job, arrived | {self._site}, since) or job.receiver:
+                continue
+            if transfer is None and (proposal.arrival.phase != REGULAR or self._has_enough_sites(job)):
+                transfer = self._start_exchange(job, proposal)
+            if transfer and transfer.has_result:
+                voted = job.attempt, transfer.future.result()
+                if self._process not in job.votes:
+                    self._post(job, "vote", process=self._process)
+            elif transfer:
+                self._supervise_exchange(job, transfer, proposal.length)
+        raise AssertionError
+
+    def serve(self, steps: int, tensors: Mapping[str, Tensor], ended: threading.Event) -> list[str]:
+        """Send the state to the sites that lane 0 admits, and return those. The other lanes send until `ended`."""
+        transfer, tried, admitted = None, list[str](), list[str]()
+        for job in self._follow():
+            if transfer and transfer.connections.name != job.transfer:
+                transfer.connections.close()
+                transfer, admitted = None, [site for site in tried if site in job.ready]
+            is_donor = job.members[:1] == [self._site] and job.position == self.position
+            if is_donor and job.receiver:
+                if transfer is None:
+                    tried.append(job.receiver)
+                    transfer = self._start(self._connect_pair(job, 0), lambda link: send_state(link, steps, tensors))
+                if not self._drop_failed(job) and transfer.find_failure(2 * self.board.timeout):
+                    self._post(job, "drop", sites={job.receiver: "its transfer failed"})
+            elif self.settings.lane == 0:
+                waiting = [site for site in self.list_waiting(job) if site not in tried]
+                if not (is_donor and waiting and len(job.members) < self._max_members) or self.hindrance:
+                    return admitted
+                status = self.board.pulses[job.list_processes(waiting[0])[0]].status
+                link = {name: status.get(name, 0) for name in ("round_trip", "connections")}
+                self._post(job, "admit", site=waiting[0], limit=self._max_members, **link)
+            if ended.is_set():
+                break
+        if transfer:
+            transfer.connections.close()
+        return admitted
+
+    @property
+    def _max_members(self) -> int:
+        return self.settings.min_replicas if self.settings.is_fixed else sys.maxsize
+
+    @property
+    def _link(self) -> dict[str, float]:
+        return {"round_trip": self.board.round_trip, "connections": self._connections_asked}
+
+    def _follow(self) -> Iterator[Job]:
+        """Yield the job whenever it changes, and often in between, until nothing has made progress for too long."""
+        board, job, progress = self.board, None, None
+        board.is_busy, self._progress_at, self.hindrance = True, time.monotonic(), ""
+        board.refresh()
+        try:
+            while not self._is_closed:
+                job = board.wait(job)
+                if job is None or board.unreachable_seconds > 2 + 3 * min(board.round_trip, 1):
+                    self.hindrance = f"the coordinator at {board.coordinator}"
+                elif self.hindrance.startswith("the coordinator"):
+                    self.hindrance = ""
+                if job is not None:
+                    steps = [board.pulses[p].status.get("step") for p in job.roster if p in board.pulses]
+                    if progress != (
+                        progress := (job.position, steps, [t.connections.active_at for t in self._transfers])
+                    ):
+                        self._progress_at = time.monotonic()
+                    yield job
+                self.check_patience(time.monotonic() - self._progress_at)
+        finally:
+            board.is_busy = False
+        raise CommunicationError("This site has left the job.")
+
+    def check_patience(self, seconds: float) -> None:
+        """Raise an error if a wait of `seconds` without any progress is too long."""
+        if self.board.job is None and seconds > min(self._limit, _FIRST_CONTACT_SECONDS):
+            raise UsageError(
+                f"The coordinator at {self.board.coordinator} has not answered for {seconds:.0f} s. Start it with "
+                "`anabranch coordinator --listen ADDRESS`, and check that this machine can reach that address."
+            )
+        if seconds > self._limit:
+            raise CommunicationError(
+                f"Waited {seconds:.0f} s for {self.hindrance or 'the other sites'}. Start what is missing and resume "
+                f"this site, or set {JOIN_SECONDS} to wait longer."
+            )
+
+    def _post(self, job: Job, kind: str, /, **content: object) -> None:
+        self.board.post({"kind": kind, "attempt": job.attempt, "id": make_token(), **content})
+
+    def _take_place(self, job: Job, *, is_ending: bool = False) -> Literal["member", "pending", "outside"]:
+        """Return where this site stands, and post what would make it a member."""
+        place = self._choose_place(job, is_ending=is_ending)
+        if place == "outside":
+            self.hindrance = "the end of the current round, at which this site is admitted"
+        elif self.is_outside:
+            self.hindrance = ""
+        self.is_outside, waits = place == "outside", self._digest if place == "outside" and not is_ending else ""
+        if waits != self.board.status.get("waits"):
+            self.tell(waits=waits, **self._link)
+        self._has_seen_job |= bool(job.members)
+        return place
+
+    def _choose_place(self, job: Job, *, is_ending: bool) -> Literal["member", "pending", "outside"]:
+        position, is_member = self.position, self._site in job.members
+        is_same_job, is_current = position.origin == job.position.origin, job.position == position
+        if job.receiver == self._site:
+            return "outside"
+        if is_member and is_current and job.terms == self._digest:
+            self._known = job
+            return "member"
+        if job.last and self._has_missed_end(job):
+            if is_ending:
+                return "outside"
+            raise CommunicationError(
+                f"The job at {self.board.coordinator} has finished at step {job.last.step:,} without this site. Take "
+                "the model from a site that finished it. To train again, restart the coordinator."
+            )
+        may_replace = job.position.round == 0 or (is_same_job and job.terms == self._digest)
+        may_replace &= not (job.last and len(job.members) >= self._max_members)
+        if not job.members or (position.round > job.position.round and may_replace):
+            self._claim(job)
+        elif is_member:
+            self._post(job, "drop", sites={self._site: "it holds another state"})
+        elif self._drop_failed(job) or not self._may_join(job):
+            pass
+        elif is_current and self._site not in job.dropped:
+            self._post(job, "enter", site=self._site, limit=self._max_members, **self._link)
+        else:
+            return "outside"
+        return "pending"
+
+    def _has_missed_end(self, job: Job) -> bool:
+        """Return whether `job` has finished without this site, which was meant to be part of it."""
+        if not (job.is_finished and job.last and self.position.round < job.position.round):
+            return False
+        if self._has_seen_job or self.position.origin == job.position.origin:
+            return True
+        # Without a saved state, only its settings show a site's job. One that was there at the end wants a new run.
+        was_there = get_name(self._site) in map(get_name, job.last.weights)
+        return self.position.round == 0 and job.terms == self._digest and not was_there
+
+    def _claim(self, job: Job) -> None:
+        known = self._known if self._known and self._known.position == self.position else None
+        members = [*(known.ready if known else self.settings.founders), self._site]
+        members += job.ready * (job.terms == self._digest)  # Each of them finds out whether it has this state.
+        claimed = replace(
+            Job(round_trip=known.round_trip, connections=known.connections, last=known.last) if known else Job(),
+            terms=self._digest,
+            position=self.position,
+            members=list(dict.fromkeys(members)),
+            lanes=self.settings.lanes,
+        )
+        self._post(job, "claim", job=asdict(claimed), **self._link)
+
+    def _may_join(self, job: Job) -> bool:
+        """Return whether this site fits `job`. If not, raise an error once it is clear that the job is alive."""
+        same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
+        witnesses, problem = job.members, None
+        if job.terms != self._digest:
+            problem = self._describe_difference(self.board.get_terms(job.terms))
+        elif self.position.origin != job.position.origin and self.position.round and job.position.round:
+            problem = "it holds the state of another job. Use another coordinator, or start this site without resuming"
+        elif same_name:
+            witnesses, problem = same_name, "a running site has the same name. Give each site a name of its own"
+        elif len(job.members) >= self._max_members:
+            problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more"
+        pulses = [self.board.pulses.get(job.list_processes(member)[0]) for member in witnesses]
+        if problem and all(pulse and pulse.beats > 2 and not pulse.silence for pulse in pulses):
+            raise UsageError(f"The site {get_name(self._site)} cannot join {self.board.coordinator}: {problem}.")
+        return problem is None
+
+    def _describe_difference(self, text: str | None) -> str:
+        try:
+            terms = dict(json.loads(text or ""))
+        except (ValueError, TypeError, RecursionError):
+            return "" if text is None else "the job's settings cannot be read. Use the same version of Anabranch"
+        names = [name for name in terms | self._terms if terms.get(name) != self._terms.get(name)]
+        parts = [f"{n} is {self._terms.get(n, 'unset')} here, but {terms.get(n, 'unset')} in the job" for n in names]
+        more = f" ({len(parts) - 3} more differences)" * (len(parts) > 3)
+        return f"{'; '.join(parts[:3])}{more}. Give all sites the same model, strategy and options"
+
+    def _explain_failure(self, job: Job, site: str) -> str:
+        return next(filter(None, map(self.board.explain_failure, job.list_processes(site))), "")
+
+    def _drop_failed(self, job: Job) -> bool:
+        others = (member for member in job.members if member != self._site)
+        if failed := {member: reason for member in others if (reason := self._explain_failure(job, member))}:
+            self._post(job, "drop", sites=failed)
+        return bool(failed)
+
+    def _drop_slow(self, job: Job, arrived: set[str], since: float) -> bool:
+        now, deadline = time.monotonic(), self.settings.deadline
+        is_late = deadline is not None and now - since > deadline + job.transfer_seconds
+        slow = [member for member in job.members if member not in arrived]
+        if not (slow and (is_late or now - self._progress_at > self._limit / 2)):
+            return False
+        if len(job.members) - len(slow) < self.settings.min_replicas:
+            return False
+        self._post(job, "drop", sites=dict.fromkeys(slow, "it missed the deadline"))
+        return True
+
+    def _has_enough_sites(self, job: Job) -> bool:
+        """Return whether a round may go ahead. A site that waits counts, because it is admitted right after."""
+        if (missing := self.settings.min_replicas - len(job.members) - len(self.list_waiting(job))) > 0:
+            self.miss_sites(job, missing)
+        elif self.board.status.get("missing"):
+            self.miss_sites(job, 0)
+        return missing <= 0
+
+    def miss_sites(self, job: Job, missing: int) -> None:
+        """Tell the user and the coordinator how many more sites `job` needs."""
+        names = format_name_list([get_name(member) for member in job.ready])
+        self.hindrance = f"{format_count(missing, 'more site')} besides {names}" if missing else ""
+        if missing != self.board.status.get("missing"):
+            self.tell(missing=missing)
+
+    def _start(self, connections: Connections, work: Callable[[LongLink], T]) -> _Transfer:
+        future = run_in_background(lambda: work(connections.open(self.meter)))
+        return self._watch(_Transfer(connections, future))
+
+    def _watch(self, transfer: _Transfer) -> _Transfer:
+        transfer.future.add_done_callback(lambda _: self.board.nudge())
+        self._transfers = [*(each for each in self._transfers if not each.future.done()), transfer]
+        return transfer
+
+    def _connect_pair(self, job: Job, rank: int) -> Connections:
+        return Connections(self.board, job, job.transfer, self.settings.lane, rank, 2, self.address)
+
+    def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
+        if self._connections is None:
+            rank, size = job.members.index(self._site), len(job.members)
+            self._connections = Connections(self.board, job, job.group, self.settings.lane, rank, size, self.address)
+        if len(job.members) == 1:
+            return self._watch(_Transfer(self._connections, run_in_background(lambda: proposal.exchange(None))))
+
+        def exchange(link: LongLink) -> Any:
+            header = [proposal.arrival.step, -proposal.arrival.phase, proposal.length, *proposal.sample]
+            if misfits := _find_misfits(link.gather_small(torch.tensor(header, dtype=torch.float64, device="cpu"))):
+                raise _Misfits(misfits)
+            return proposal.exchange(link)
+
+        return self._start(self._connections, exchange)
+
+    def _supervise_exchange(self, job: Job, transfer: _Transfer, length: int) -> None:
+        error = transfer.future.exception() if transfer.future.done() else None
+        if isinstance(error, _Misfits):
+            self._post(job, "drop", sites={job.members[rank]: reason for rank, reason in error.args[0].items()})
+            return
+        if error and len(job.members) == 1:
+            raise error
+        if job.list_absent():
+            transfer.since = time.monotonic()
+        # A silent site is found first, so what is left is a link that fails between two sites.
+        patience = self.board.timeout * (1.5 + job.failures) + length / _SLOWEST_PREPARATION
+        if len(job.members) > 1 and transfer.find_failure(patience):
+            is_hopeless = job.failures >= _MAX_FAILURES
+            self._post(job, "drop", sites={job.members[-1]: "the sites could not connect"} if is_hopeless else {})
+
+    def _receive(self, admitted: Job) -> Received | None:
+        """Receive the state as the job's newcomer, or return None if that fails."""
+        began, connections = time.monotonic(), self._connect_pair(admitted, 1)
+        transfer, problem = self._start(connections, lambda link: receive_state(link, self.max_bytes)), ""
+        self.tell(waits="")
+        self.is_outside, self.hindrance = False, ""
+        try:
+            for job in self._follow():
+                if job.transfer != admitted.transfer:
+                    break
+                if transfer.has_result:
+                    seconds = time.monotonic() - began
+                    self._post(job, "ready", transfer=job.transfer, process=self._process, seconds=seconds)
+                elif not self._drop_failed(job) and (problem := transfer.find_failure(1.5 * self.board.timeout)):
+                    self._post(job, "drop", sites={self._site: "its transfer failed"})
+        finally:
+            connections.close()
+            self.board.is_busy = True
+        if transfer.has_result and self._site in job.ready and job.position == admitted.position:
+            self._known, self._failed_receives = job, 0
+            steps, tensors = transfer.future.result()
+            return Received(job, steps, tensors, time.monotonic() - began)
+        self._failed_receives += bool(problem or transfer.failed_at) and admitted.members[0] in job.members
+        if self._failed_receives > _MAX_FAILURES:
+            raise CommunicationError(
+                f"The state of the site {get_name(admitted.members[0])} does not arrive ({problem or 'no link'}). "
+                f"The sites must reach each other on any port. This one offers {self.address}; set "
+                "GLOO_SOCKET_IFNAME to use another network interface."
+            )
+        return None
+
+
+def _find_misfits(headers: Tensor) -> dict[int, str]:
+    """Return why members cannot take part, by number, from each one's row of step, -phase, length and sample."""
+    keys = [tuple(row) for row in headers[:, :2].tolist()]
+    leading = headers[keys.index(max(keys))]  # the oldest of those who train on for longest
+    scale, reasons = _TOLERANCE * float(leading[3:].abs().max()), {}
+    for rank, row in enumerate(headers):
+        if not torch.equal(row[:3], leading[:3]):
+            reasons[rank] = "its training has ended" if row[1] < leading[1] else "it is at another step"
+        elif ((row[3:] - leading[3:]).abs() > scale).any():
+            reasons[rank] = "its common weights differ"
+    return reasons

@@ -1,0 +1,713 @@
+"""The `Task` class, which gives a strategy its loss function, its batches and its stopping criterion.
+
+A task is one phase of training.
+
+Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
+Synchronous ranks make it together after an epoch or between two batches, with a small allreduce, because a rank that
+left its loop alone would block the others. Asynchronous ranks (`passes`) delegate it to one rank: see
+`parameter_server`.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator, get_untimed, post_flags
+from anabranch.errors import DivergedError, Interrupted, UsageError
+from anabranch.objectives.base import Objective
+from anabranch.objectives.wrapped import find_counted
+from anabranch.optim import FlatOptimizer, Rule
+from anabranch.optim.clipping import NormMode
+from anabranch.optim.user import OptimizerBuilder
+from anabranch.seeding import derive_seed, generator
+from anabranch.strategies.runtime.edits import IN_ASYNCHRONOUS_RUN, CallbackEdits
+from anabranch.strategies.runtime.evaluation_weights import EvaluationWeights, swap_weights
+from anabranch.strategies.runtime.monitor import (
+    EpochReport,
+    Monitor,
+    NullJournal,
+    ProgressCheck,
+    TaskState,
+    Throughput,
+    get_hook,
+)
+from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, Stopping
+from anabranch.strategies.runtime.task_state import (
+    CheckpointState,
+    Intervals,
+    Scope,
+    Snapshot,
+    StreamPosition,
+    Tally,
+    norm_to_scalar,
+)
+from anabranch.types import Batch, Step
+from anabranch.utils.deprecation import with_deprecated_names
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sync.elastic_group import Sites
+
+_PERMUTATION_SEED = int.from_bytes(b"workers")
+_STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
+_NOT_BY_STEPS = (
+    "Training by steps requires a strategy that takes its batches from task.epochs(comm) and calls task.step once for "
+    "each, but this one does not. Train by epochs, or choose a strategy such as averaging."
+)
+
+Measure = Callable[[], tuple[float, float]]
+"""A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
+
+
+@with_deprecated_names(tell="report_throughput", succeed="load_failover_state")
+class Task:
+    """Everything that a strategy needs on one rank to train a model: the loss, the batches and when to stop.
+
+    A task covers one training phase, such as a DBN layer or fine-tuning, and holds its checkpoint state.
+
+    Args:
+        objective: The weights to train and their loss function.
+        shard: This rank's training examples.
+        stopping: Stopping criterion. It must be the same on every rank.
+        seed: Seed of this rank's random number generators.
+        name: Name of the task in messages, such as "layer 1 (784-500)".
+        restored: Checkpoint state to resume from.
+        monitor: Receiver of step and epoch events.
+        measure: Function that computes the error for `stopping`. Default: the epoch's mean training loss.
+        finish: Function that converts the mean of `measure` to the error, such as a square root for an RMS error.
+        quantity: Name of the error in messages.
+        keep_best: Whether to keep the weights of the epoch with the lowest error, for `restore_best`.
+        watch: Function that returns a warning if the loss shows no progress.
+        make_optimizer: Function that builds the optimizer of the objective's weights, in place of `Rule.build`.
+        norm_mode: When that optimizer records the gradient norm for each `Step`.
+
+    Attributes:
+        errors: The error of each evaluation so far. There is one per epoch, unless `eval_every` is set.
+        eval_every: Number of steps between evaluations, or None if there is one after each epoch.
+        is_mid_epoch: Whether an evaluation between two batches of an epoch is in progress.
+        sole_driver: The strategy that runs this task, if no user's loop or callback runs between its steps.
+        sites: The other sites of the job, if this rank belongs to a site that may fail and join. The strategy's
+            communicator then has only this worker.
+    """
+
+    sole_driver: object = None
+    sites: "Sites | None" = None
+
+    def __init__(
+        self,
+        objective: Objective,
+        shard: Shard,
+        stopping: Stopping,
+        *,
+        seed: int = 0,
+        name: str = "training",
+        restored: TaskState | None = None,
+        monitor: Monitor | None = None,
+        measure: Measure | None = None,
+        finish: Callable[[float], float] = float,
+        quantity: str = "loss",
+        keep_best: bool = False,
+        watch: ProgressCheck | None = None,
+        make_optimizer: OptimizerBuilder | None = None,
+        norm_mode: NormMode = "clipped",
+    ) -> None:
+        self._by_steps = stopping.with_epoch_length(shard.steps) if isinstance(stopping, BySteps) else None
+        self.objective, self.shard, self.name = objective, shard, name
+        self.stopping: Stopping = self._by_steps or stopping
+        self.eval_every, self.is_mid_epoch = self._by_steps.eval_every if self._by_steps else None, False
+        self._seed, self._monitor = seed, monitor or NullJournal()
+        # Polling and failover are optional: a monitor that only follows the protocol has neither.
+        self._journal = monitor if isinstance(monitor, NullJournal) else NullJournal()
+        self._measure, self._finish, self._quantity = measure, finish, quantity
+        self._watch = watch
+        self._make_optimizer, self._ignores_optimizer = make_optimizer, make_optimizer is not None
+        self._norm_mode, self._step_norm = norm_mode, cast(Tensor | None, None)
+        self._inner_optimizer: FlatOptimizer | None = None
+        self._restored = restored or TaskState()
+        self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
+        self.errors = self._log.errors
+        self._get_evaluation_weights: EvaluationWeights | None = None
+        self._settle: Callable[[], None] = lambda: None
+        self._pools = False
+        self._figures: dict[str, float] = {}
+        self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
+        self._stream = StreamPosition(shard, self._restored.tensors)
+        self._edits = CallbackEdits(objective, self._state.optimizers)
+        on_step: Callable[[Step], None] = self._monitor.on_step
+        self._hooks = self._journal.list_leader_hooks()
+        self._shares_edits: bool | None = False if self._hooks is None else None  # None until the ranks have voted
+        if "on_step" in (self._hooks or ()):
+            on_step = self._edits.watch_steps(on_step, self._log, shard.size)
+        self._tally = Tally(on_step)
+        self._intervals = Intervals() if self.eval_every else None
+        if self._intervals:
+            self.keep("evaluation intervals", self._intervals.tensor)
+        self._counted, self._step_labels = find_counted(objective), 0.0
+        if self._counted:
+            self.keep("loss by labels", self._tally.by_labels)
+        self._position = self._restored.position
+        self._evaluated_at: int | None = None
+        self._has_drawn = self._is_final_saved = False
+        self._journal.expect_steps(self._by_steps.steps if self._by_steps else None)
+
+    @property
+    def epoch(self) -> int:
+        """Number of finished epochs, which is also the zero-based index of the current epoch."""
+        return self._intervals.epochs if self._intervals else len(self.errors)
+
+    @property
+    def steps(self) -> int:
+        """Number of updates so far, including those before a resume. Synchronous ranks have the same count."""
+        return self._log.steps
+
+    @property
+    def registered(self) -> Mapping[str, Tensor]:
+        """The tensors that the strategy has passed to `keep` and `keep_all`, by name."""
+        return self._state.registered
+
+    def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None, scope: Scope = "per rank") -> None:
+        """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately.
+
+        If `tensor` holds the global version of the objective's weights, or of a slice of them, pass those as `copy_of`.
+        It then follows the changes that a callback makes to the weights.
+
+        `scope` is "replicated" if `tensor` is bitwise equal on all ranks in every checkpoint, "sharded" if each rank
+        has another part of one tensor, and otherwise "per rank".
+        """
+        self._state.register(name, tensor, scope)
+        if copy_of is not None:
+            self._edits.register_copy(tensor, copy_of)
+
+    def restored_tensors(self, prefix: str) -> dict[str, Tensor]:
+        """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
+        return self._state.restored(prefix)
+
+    def uses_correction(self, name: str) -> bool:
+        """Return whether the bug fix called `name` is enabled, which it is unless the resumed checkpoint predates it.
+
+        This keeps a resumed run on the algorithm with which it began.
+        """
+        return self._state.register_correction(name)
+
+    def pool_statistics(self) -> None:
+        """Combine the batch-norm statistics of all workers after each epoch.
+
+        Use it when the first worker's statistics do not represent the others'.
+        """
+        self._pools = True
+
+    def keep_all(self, prefix: str, tensors: Mapping[str, Tensor], *, scope: Scope = "per rank") -> None:
+        """Add `tensors` to all future checkpoints, with their names prefixed by `prefix`.
+
+        Unlike `keep`, this does not restore them.
+        """
+        for name, tensor in tensors.items():
+            self._state.add(prefix + name, tensor, scope)
+
+    def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
+        """Build an optimizer for `weights` from the settings in `rule`.
+
+        `weights` has shape [P]. `scope` is that of the optimizer's state, as for `keep`.
+
+        The task advances its learning rate schedule every epoch, and saves its state in every checkpoint. If `fit` was
+        given an optimizer or scheduler function, the optimizer of the objective's weights uses it.
+        """
+        if self._by_steps and rule.steps == UNTIL_END:
+            rule = replace(rule, steps=self._by_steps.steps)
+        is_full_model = len(weights) == len(self.objective.weights)
+        layout = (self.objective.shapes(), self.objective.length) if is_full_model else (None, None)
+        if self._make_optimizer and is_full_model and weights.data_ptr() == self.objective.weights.data_ptr():
+            self._ignores_optimizer = False
+            optimizer = self._make_optimizer(rule, weights, *layout)
+        else:
+            optimizer = rule.build(weights, *layout)
+        if self._inner_optimizer is None and weights is self.objective.weights:
+            self._inner_optimizer, optimizer.norm_mode = optimizer, self._norm_mode
+        return self.keep_optimizer(optimizer, scope=scope)
+
+    def keep_optimizer(self, optimizer: FlatOptimizer, *, scope: Scope = "per rank") -> FlatOptimizer:
+        """Save the state of `optimizer` in every checkpoint, restore it in a resumed run, and return `optimizer`.
+
+        `scope` is that of its state, as for `keep`.
+        """
+        self._state.register_optimizer(optimizer, scope)
+        return optimizer
+
+    def evaluate_with(self, weights: EvaluationWeights) -> None:
+        """Register a function `weights(comm)` that returns the weights to evaluate after each epoch.
+
+        They are evaluated instead of this rank's weights.
+
+        Use it if the workers' weights differ at the end of an epoch or, with `eval_every`, between two batches. The
+        call takes no simulated time.
+        """
+        self._get_evaluation_weights = self.sites.get_common_weights if self.sites else weights
+
+    def before_saving(self, settle: Callable[[], None]) -> None:
+        """Register the callback `settle`, which finishes pending communication before each checkpoint."""
+        self._settle = settle
+
+    def random_permutation(self, n: int, number: int) -> list[int]:
+        """Return a random permutation of `range(n)`, seeded by `number`. It is the same on every rank."""
+        return torch.randperm(n, generator=generator(_PERMUTATION_SEED, self.shard.seed, number)).tolist()
+
+    def skip(self) -> None:
+        """Advance the step count without an update, for a step in which this rank does not train."""
+        self._log.steps += 1
+        self._edits.forget()
+
+    def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
+        """Yield an iterator over this rank's batches for each epoch, until all ranks agree to stop.
+
+        With `stepwise`, the task can save and stop between any two batches. The strategy must then register all of its
+        state with `keep`, and finish each batch before it takes the next.
+
+        Raises:
+            Interrupted: A rank received a stop signal. A checkpoint was written.
+        """
+        if self.sites:
+            self.sites.enter()
+        while self._position or not self.is_done:  # if training ended in mid-epoch, the strategy must end that epoch
+            start, self._position = self._position, 0
+            self.objective.start_epoch(derive_seed(self._seed, self.epoch))
+            self.advance(self.epoch)
+            self._tally.start()
+            if self._by_steps or (stepwise and self._journal.polls):
+                yield self._iter_batches(comm, start, stepwise=stepwise)
+            else:
+                yield self.shard.batches(self.epoch)
+            self._end_epoch(comm)
+        if self.sites:
+            self.sites.end()
+
+    def admit_sites(self) -> None:
+        """Let waiting sites join. Call it where no update is half applied, soon after each round."""
+        if self.sites:
+            last = self._by_steps.steps if self._by_steps else self.stopping.limit * getattr(self.shard, "steps", 0)
+            self.sites.admit(is_last_step=self.steps == last)
+
+    def step(self, loss: float, batch: Batch) -> Step:
+        """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.
+
+        Raises:
+            DivergedError: The loss is not finite.
+        """
+        self._step_labels = self._counted.count(batch) if self._counted else 0.0
+        self._step_norm = self._inner_optimizer.take_norm() if self._inner_optimizer else None
+        return self.record_step(loss, len(batch))
+
+    def record_step(self, loss: float, examples: int) -> Step:
+        """Record one update from its mean loss and number of examples, and return the `Step` to yield.
+
+        Losses on a device are read in bulk later, at the latest at the end of the epoch.
+        """
+        if self._ignores_optimizer:
+            raise UsageError(
+                "The strategy does not call task.optimizer(rule, task.objective.weights), so it would ignore the "
+                "optimizer or scheduler function. Make it step that optimizer, or remove the function."
+            )
+        epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
+        norm, self._step_norm = self._step_norm, None
+        step = Step(self._log.steps, epoch, loss, examples, norm_to_scalar(norm))
+        self._log.steps += 1
+        self._edits.forget()
+        if self.sites:
+            self.sites.count_step(self.steps)
+        labels, self._step_labels = self._step_labels, 0.0
+        self._tally.add(step, self._diverged, labels)
+        return step
+
+    @property
+    def is_done(self) -> bool:
+        """Whether training has finished, because the stopping criterion is met or a stop was requested."""
+        return bool(self.errors) and (self._log.stop_requested or self._meets_criterion())
+
+    @property
+    def best_epoch(self) -> int:
+        """Index of the first epoch with the lowest error, or of the first such evaluation with `eval_every`."""
+        return self.errors.index(min(self.errors))
+
+    def restore_best(self, comm: Communicator) -> None:
+        """Load the weights and buffers that rank 0 evaluated at `best_epoch` on all ranks.
+
+        This is a collective call.
+        """
+        if self._state.best:
+            self._state.best.restore(get_untimed(comm))
+
+    def unused(self, comm: Communicator) -> Sequence[int]:
+        """Return the indices of the parameters that got no gradient on any rank in the last backward pass.
+
+        Pass the result to `FlatOptimizer.step`. This is a collective call.
+        """
+        local = self.objective.unused()
+        if local is None or comm.size == 1:
+            return local or ()
+        unused = torch.zeros(len(self.objective.shapes() or ()), dtype=torch.int32, device="cpu")
+        unused[list(local)] = 1
+        request = post_flags(get_untimed(comm), unused, "sum")
+        if not local:  # The answer is known, so a long link costs no wait.
+            return ()
+        request.wait()
+        return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
+
+    def mark_asynchronous(self) -> None:
+        """Tell the stopping criterion that training is asynchronous, so several epochs may end at once.
+
+        The stopping criterion then counts epochs that end at the same time as one.
+        """
+        self._log.asynchronous = True
+
+    def passes(self) -> Iterator[Batch]:
+        """Yield batches from repeated passes over this rank's shard, without end. Asynchronous workers use this."""
+        for number in itertools.count(self.epoch):
+            yield from self.iter_pass(number)
+
+    def iter_pass(self, number: int) -> Iterator[Batch]:
+        """Yield the batches of one pass over this rank's shard, shuffled with the pass index `number` as a seed."""
+        self.objective.start_epoch(derive_seed(self._seed, number))
+        yield from self.shard.batches(number)
+
+    def advance(self, epoch: int) -> None:
+        """Advance the learning rate schedules of all optimizers to the zero-based `epoch`.
+
+        Steps that are still in flight after the last epoch use the learning rate of that epoch.
+        """
+        for optimizer in self._state.optimizers:
+            optimizer.advance(min(epoch, self.stopping.limit - 1))
+
+    def end_epoch(self, loss: float, examples: int) -> bool:
+        """Record the end of an epoch without communicating with other ranks, and return whether training is finished.
+
+        Asynchronous strategies call this on the rank that tracks epochs. `loss` is the mean over the epoch's
+        `examples`, and serves as the error for the stopping criterion.
+
+        Raises:
+            DivergedError: The weights are not finite.
+        """
+        self.check_finite()
+        with self._edits.forbidding(IN_ASYNCHRONOUS_RUN) if "on_epoch" in (self._hooks or ()) else nullcontext():
+            last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
+        if self._hooks and self.shard.size > 1 and not last:
+            self._edits.check_structure()
+        if self._edits.take_state_changes():
+            raise UsageError(
+                "A callback froze or unfroze parameters, which asynchronous strategies do not support. Use a "
+                "synchronous strategy, or train in stages with one call for each stage."
+            )
+        return last
+
+    def check_finite(self) -> None:
+        """Check that the weights and all recorded losses are finite.
+
+        Raises:
+            DivergedError: A weight or a loss is infinite or NaN.
+        """
+        self._tally.read(self._diverged)
+        if not self.objective.is_finite():
+            raise self._diverged("The weights became infinite or NaN")
+
+    def log_metrics(self, figures: dict[str, float]) -> None:
+        """Attach the strategy's own metrics (`figures`, values by name) to the report of the current epoch."""
+        self._figures = figures
+
+    def stop_signal(self) -> int:
+        """Return the number of the signal that asked this process to stop, or 0."""
+        return self._monitor.stop_signal()
+
+    def checkpoint_due(self) -> bool:
+        """Return whether this rank requests a checkpoint."""
+        return self._monitor.checkpoint_due()
+
+    def save(self, comm: Communicator) -> None:
+        """Write a checkpoint, together with all ranks of `comm`."""
+        if self._journal.needs_state():
+            self._monitor.save(self.state(), comm)
+        else:
+            self._settle()
+
+    def report_throughput(self, throughputs: Sequence[Throughput], staleness: float | None) -> None:
+        """Report each worker's throughput in the current epoch, and the mean gradient staleness, to the monitor."""
+        self._monitor.on_throughput(throughputs, staleness)
+
+    def report_traffic(self, traffic: dict[str, Any]) -> None:
+        """Report the push and fetch statistics of asynchronous training to the monitor."""
+        self._monitor.on_traffic(traffic)
+
+    def failover_state(self) -> dict[str, Any]:
+        """Return the training progress that another rank needs to take over if this rank fails."""
+        return self._log.state() | {"monitor": self._journal.failover_state()}
+
+    def load_failover_state(self, state: dict[str, Any]) -> None:
+        """Restore the training progress that another rank exported with `failover_state`."""
+        self._log.load_state(state)
+        if state["monitor"]:
+            self._journal.load_failover_state(state["monitor"])
+
+    def take_over(self) -> None:
+        """Make this rank responsible for logging and displaying training progress."""
+        self._journal.take_over()
+
+    def interrupted(self, signal_number: int) -> Interrupted:
+        """Return the exception to raise when a signal stops training.
+
+        Write a checkpoint before raising it.
+        """
+        return Interrupted(signal_number, f"Stopped by a signal in {self.name} after epoch {self.epoch}.")
+
+    def _iter_batches(self, comm: Communicator, start: int, *, stepwise: bool) -> Iterator[Batch]:
+        """Yield the batches of the current epoch from number `start`, and evaluate, save or stop between them."""
+        if start:
+            self._state.restore_within_epoch(self._tally)
+            if self.is_done:
+                self._is_final_saved = True
+                return
+        last, max_steps = self.shard.steps, self._by_steps and self._by_steps.max_steps
+        if start and (start == last or self.steps == max_steps):  # saved by `save_within_step`
+            self._has_drawn = True
+            return
+        for done, batch in enumerate(self.shard.batches(self.epoch, start), start + 1):
+            steps = self.steps
+            yield batch
+            self._has_drawn = True
+            if self._by_steps and self.steps != steps + 1:
+                raise UsageError(_NOT_BY_STEPS)
+            if self.steps == max_steps:
+                return
+            if done >= last:  # `_end_epoch` follows
+                continue
+            signal_number, due = 0, False
+            if self.eval_every and self.steps % self.eval_every == 0:
+                signal_number, due = self._evaluate_mid_epoch(comm)
+                due = due or self.is_done
+            elif stepwise:
+                signal_number, due = self._journal.poll_requests(comm)
+                if self._journal.is_out_of_time():
+                    # The checkpoint precedes the last evaluation, so that a longer limit continues without a trace.
+                    self._log.stop_requested = self._is_final_saved = True
+                    self._save_mid_epoch(comm, done, 0)
+                    return
+            if stepwise and (signal_number or due):
+                self._save_mid_epoch(comm, done, signal_number)
+            if self._evaluated_at == self.steps and self.is_done:
+                self._is_final_saved = stepwise  # keep the position, from which a longer time limit continues
+                return
+
+    def _save_mid_epoch(self, comm: Communicator, done: int, signal_number: int) -> None:
+        self.check_finite()
+        if self._journal.needs_state():
+            self._settle()
+            self._save_at(comm, done, {})
+        else:
+            self._settle()
+        if signal_number:
+            comm.barrier()
+            where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
+            raise Interrupted(signal_number, f"Stopped by a signal in {where}.")
+
+    def save_within_step(self, comm: Communicator, replaced: Mapping[str, Tensor]) -> None:
+        """Write a checkpoint as if the current step had ended, with some tensors `replaced`, and without settling."""
+        done = self.steps - self.epoch * self.shard.steps
+        if self._journal.needs_state() and 0 < done <= self.shard.steps:
+            self.check_finite()
+            self._save_at(comm, done, replaced)
+
+    def _save_at(self, comm: Communicator, done: int, replaced: Mapping[str, Tensor]) -> None:
+        state = self._collect_state(done)
+        tensors = {**state.tensors, **self._state.collect_within_epoch(self._tally), **replaced}
+        self._monitor.save(replace(state, tensors=tensors, position=done, scopes=self._state.get_scopes(tensors)), comm)
+
+    def _evaluate_mid_epoch(self, comm: Communicator) -> tuple[int, bool]:
+        """Evaluate without affecting training, and return (signal number or 0, checkpoint due)."""
+        self.check_finite()
+        self._settle()
+        own_state = Snapshot(self.objective, {}) if self._pools and comm.size > 1 else None
+        if own_state:
+            self.objective.share_state(get_untimed(comm), self._tally.examples, pool=True)
+        self.is_mid_epoch = True
+        requests, has_changed_state = self._evaluate(comm, self.epoch)
+        self.is_mid_epoch = False
+        get_untimed(comm).allreduce(changed := torch.tensor([int(has_changed_state)]), op="max")
+        if changed:  # callbacks run on rank 0 only
+            self.objective.share_state(get_untimed(comm))
+        elif own_state:
+            own_state.load()
+        return self._combine_requests(comm, *requests)
+
+    def _end_epoch(self, comm: Communicator) -> None:
+        self.check_finite()
+        self.objective.share_state(get_untimed(comm), self._tally.examples, pool=self._pools)
+        epoch, was_done = self.epoch, self._is_final_saved or self._evaluated_at == self.steps
+        if self._by_steps and not (self._has_drawn or was_done):
+            raise UsageError(_NOT_BY_STEPS)
+        if self._intervals:
+            self._intervals.end_epoch(self._tally)
+        is_due = not self.eval_every or (not was_done and (self.steps % self.eval_every == 0 or self._is_exhausted))
+        if is_due or self._journal.is_out_of_time():
+            requests, _ = self._evaluate(comm, epoch)
+        else:
+            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
+        self.objective.share_state(get_untimed(comm))  # callbacks run on rank 0 only, and may have changed the model
+        signal_number, due = self._combine_requests(comm, *requests)
+        if (signal_number or due or self.is_done) and not self._is_final_saved:
+            self.save(comm)
+        if signal_number:
+            comm.barrier()  # The first rank to exit may end the whole job, so all must have saved by then.
+            raise self.interrupted(signal_number)
+
+    def _evaluate(self, comm: Communicator, epoch: int) -> tuple[tuple[int, bool], bool]:
+        """Measure the error and report it to the monitor.
+
+        Returns:
+            This rank's (signal number or 0, checkpoint due), and whether a callback changed the buffers or froze
+            or unfroze parameters.
+        """
+        if self._shares_edits is None:  # the ranks may have different callbacks
+            get_untimed(comm).allreduce(vote := torch.tensor([int("on_epoch" in (self._hooks or ()))]), "max")
+            self._shares_edits = bool(vote)
+        with self._use_evaluation_weights(comm):
+            losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
+            sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
+            comm.allreduce(sums, op="sum")
+            loss = self._take_loss_by_labels(comm)
+            if loss is not None and not math.isclose(loss * float(sums[3]), sums[2], rel_tol=1e-12):  # not rounding
+                sums[2] = loss * sums[3]
+                sums[0] = sums[0] if self._measure else sums[2]
+            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
+            get_hook(self._monitor, "on_epoch_sync")(comm)
+            error = self._finish(float(sums[0] / sums[1]))
+            if not math.isfinite(error):
+                if not sums[3]:
+                    raise UsageError(
+                        f"The strategy recorded no step in {self.name}, epoch {epoch + 1}. End each update in its run "
+                        "method with `yield task.step(loss, batch)`."
+                    )
+                raise self._diverged(f"The {self._quantity} became {error}")
+            with self._edits.sharing(comm) if self._shares_edits else nullcontext():
+                self._record_epoch(epoch, error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
+            has_changed_state = self._edits.take_state_changes()
+            if self._hooks and comm.size > 1 and not self.is_done:
+                self._edits.check_structure()
+            if self._state.best and self.best_epoch == len(self.errors) - 1:
+                self._state.update_best()
+        self._edits.apply()
+        self._evaluated_at = self.steps
+        return requests, has_changed_state
+
+    def _take_loss_by_labels(self, comm: Communicator) -> float | None:
+        """Return the mean loss over all ranks' labels since the previous call, or None if none were counted."""
+        if not self._counted:
+            return None
+        sums = self._tally.by_labels.flatten().clone()
+        self._tally.by_labels.zero_()
+        get_untimed(comm).allreduce(sums, "sum")
+        return float(sums[0] / sums[1]) if sums[1] else None
+
+    def _combine_requests(self, comm: Communicator, signal_number: int, checkpoint_due: bool) -> tuple[int, bool]:
+        """Agree with all ranks on whether to stop, and return their (signal number or 0, checkpoint due)."""
+        requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
+        comm.allreduce(requests, op="max")
+        signal_number, request = (int(request) for request in requests)
+        self._log.stop_requested = request == _STOP
+        return signal_number, bool(request)
+
+    @property
+    def _is_exhausted(self) -> bool:
+        return self._by_steps is not None and self._by_steps.is_exhausted(self.epoch, self.steps)
+
+    def _meets_criterion(self) -> bool:
+        if self._by_steps:
+            return self._by_steps.done(self.errors) or self._is_exhausted
+        return self._log.meets(self.stopping)
+
+    def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
+        """Return a context manager that temporarily loads the evaluation weights into the model.
+
+        They come from `evaluate_with`. If nothing evaluates them, the context does nothing.
+        """
+        is_needed = self._measure or self._shares_edits or get_hook(self._monitor, "is_evaluating")()
+        if self._get_evaluation_weights is None or not is_needed:
+            return nullcontext()
+        return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
+
+    def _record_epoch(self, epoch: int, error: float, loss: float, examples: int, quantity: str) -> bool:
+        self.errors.append(error)
+        last = self._meets_criterion()
+        rate = self._state.optimizers[0].learning_rate if self._state.optimizers else None
+        remark = self._watch(epoch + 1, self._log.steps, loss, last=last) if self._watch else ""
+        report = EpochReport(
+            self.name,
+            epoch,
+            error,
+            loss,
+            examples,
+            self._log.steps,
+            rate,
+            last,
+            quantity,
+            self._figures,
+            remark,
+            len(self.errors) if self.eval_every else None,
+        )
+        self._figures = {}
+        self._log.stop_requested = bool(self._monitor.on_epoch(report))
+        return last or self._log.stop_requested
+
+    def settle(self) -> None:
+        """Wait for the strategy's pending communication to finish. All ranks must call this."""
+        self._settle()
+
+    def state(self, *, settle: bool = True) -> TaskState:
+        """Return the training state that this rank saves in a checkpoint.
+
+        If `settle` is true, pending communication is finished first.
+        """
+        if settle:
+            self._settle()
+        return self._collect_state(0)
+
+    def _collect_state(self, done: int) -> TaskState:
+        tensors = self._state.collect() | self._stream.collect(self.shard, self.epoch, done)
+        scopes = self._state.get_scopes(tensors)
+        return TaskState(tuple(self.errors), self._log.steps, tensors, self._log.stop_requested, scopes=scopes)
+
+    def _diverged(self, problem: str) -> DivergedError:
+        message = f"{problem} in {self.name}, epoch {self.epoch + 1}"
+        if self._state.optimizers:
+            rate = self._state.optimizers[0].learning_rate  # 0 at the end of a schedule in steps
+            message += f", at learning rate {rate:g}" if rate else ""
+            message += f". To fix this, {DivergedError.remedy}" + (f" (try {rate / 10:g})" if rate else "")
+        else:
+            message += f". To fix this, {DivergedError.remedy}, or check the data for extreme values"
+        return DivergedError(f"{message}. Earlier checkpoints are kept.")
+
+    def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:  # deprecated
+        """Call `report_throughput`. This name is deprecated."""
+        Task.report_throughput(self, each, staleness)
+
+    def succeed(self, account: dict[str, Any]) -> None:  # deprecated
+        """Call `load_failover_state`. This name is deprecated."""
+        Task.load_failover_state(self, account)
+
+    account = failover_state  # deprecated
+    at_own_pace = mark_asynchronous  # deprecated
+    judged_by = evaluate_with  # deprecated
+    kept = restored_tensors  # deprecated
+    lead = take_over  # deprecated
+    note = log_metrics  # deprecated
+    one_pass = iter_pass  # deprecated
+    report = report_traffic  # deprecated
+    shuffled = random_permutation  # deprecated
+    signal = stop_signal  # deprecated
+    tally = record_step  # deprecated
+
+
+def keep_last_edits(task: Task) -> None:
+    """Restore the weights that a callback set after the last step, which a strategy's final round may have moved."""
+    task._edits.apply()

@@ -1,0 +1,279 @@
+"""Training across sites that may fail and join: the connection between a `Task` and a `Membership`.
+
+Each site runs its strategy as a single worker. Only the mean of the updates involves the others, and it changes
+nothing until its round is committed. So a strategy needs no code for failures. A newcomer starts the strategy from the
+tensors that a member's strategy has declared as replicated.
+"""
+
+import re
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import BucketedMean, Codec
+from anabranch.comm.long_link import LongLink
+from anabranch.comm.membership.group import copy_in_pieces
+from anabranch.comm.membership.job import CLOSING, ENDING, REGULAR, Arrival, Position
+from anabranch.comm.membership.member import Membership, Rejoined, Round
+from anabranch.comm.membership.protocol import Proposal
+from anabranch.comm.staging import wrap_for_device
+from anabranch.comm.tensors import hash_tensors
+from anabranch.errors import DivergedError
+from anabranch.models.flat import to_local
+from anabranch.objectives.base import is_all_finite
+from anabranch.strategies.runtime.evaluation_weights import swap_weights
+from anabranch.strategies.runtime.monitor import TaskState
+from anabranch.strategies.runtime.task_state import MEMBERSHIP
+from anabranch.utils.notices import notice
+
+_COMMON, _BUFFER = re.compile(r"common(\.\d+)?"), "buffer."
+_SAMPLES, _MAX_NOT_FINITE = 64, 3
+_MAX_STATE_SIZES, _SLACK_BYTES = 8, 1 << 20  # The largest state is the weights and a user's outer optimizer.
+
+
+def list_buffers(module: torch.nn.Module) -> list[Tensor]:
+    """Return this process's part of the dense buffers of `module`."""
+    return [to_local(x) for x in module.buffers() if x.layout is torch.strided and not x.is_meta]
+
+
+class Sites:
+    """The other sites, as seen by the tasks of one that has `membership`. A task's `sites` attribute refers to this.
+
+    Args:
+        membership: The site's membership.
+        get_buffers: Function that returns the module's buffers, which a newcomer gets and the last round shares.
+        undo: Receives the callbacks that close connections.
+        examples: This site's number of training examples, for `weight_by_examples`.
+
+    Attributes:
+        workers: The number of sites with which the job began, on which a strategy's constants may depend.
+        fixed: The communicator of all sites, if their number is fixed.
+    """
+
+    def __init__(
+        self, membership: Membership, get_buffers: Callable[[], Sequence[Tensor]], undo: ExitStack, examples: int = 1
+    ) -> None:
+        self.membership, self.examples, self._get_buffers, self._undo = membership, examples, get_buffers, undo
+        self.workers = len(membership.settings.founders) or membership.settings.min_replicas
+        self.fixed: Communicator | None = None
+        self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
+        self._position = torch.tensor(membership.lane.position, device="cpu").view(1, 1, -1)
+        self._phase, self._has_new_round, self._not_finite = REGULAR, False, 0
+
+    def attach(self, task: Any) -> None:
+        """Make `task` train with the other sites. If it was restored, the site now holds that state."""
+        self._task, self._phase, self._first_step, task.sites = task, REGULAR, task.steps, self
+        task.keep(MEMBERSHIP, self._position, scope="replicated")
+        self.membership.lane.position = Position(*self._position.flatten().tolist())
+        own_bytes = _MAX_STATE_SIZES * task.objective.weights.nbytes + sum(x.nbytes for x in self._get_buffers())
+        self.membership.lane.max_bytes = 2 * own_bytes + _SLACK_BYTES
+
+    def enter(self) -> None:
+        """Wait until the site is in the job. The strategy must have registered its state."""
+        if not self.fixed:
+            self._task.settle()
+            self.membership.lane.tell(step=self._task.steps)
+            self.membership.enter(self._export)
+
+    def connect_fixed(self) -> Communicator:
+        """Like `enter`, for a job with a fixed number of sites. Return their communicator."""
+        comm = self._undo.enter_context(self.membership.connect_fixed(self._export))
+        self.fixed = wrap_for_device(comm, self._task.objective.weights.device)
+        self._store_position()
+        return self.fixed
+
+    def count_step(self, steps: int) -> None:
+        """Show the others that training makes progress."""
+        self.membership.lane.tell(step=steps)
+        if self.fixed:  # Each step is a round.
+            self._position[..., 1] = steps
+
+    def admit(self, *, is_last_step: bool = False) -> None:
+        """Let waiting sites join if a round has just ended."""
+        has_new_round, self._has_new_round = self._has_new_round, False
+        if has_new_round and self._phase == REGULAR and not is_last_step:
+            self.membership.admit(self._export)
+
+    def end(self) -> None:
+        """Mark the remaining rounds as the last ones, which wait for no missing site."""
+        self._phase = ENDING
+
+    def close(self) -> None:
+        """Close the job together with the others, and take the buffers of the oldest member."""
+        if self.fixed:
+            return
+        buffers = self._get_buffers()
+        values = [x.detach().reshape(-1).to("cpu", copy=True) for x in buffers]
+
+        def share(link: LongLink | None) -> list[Tensor]:
+            copies = [x.clone() for x in values]
+            for x in copies:
+                if link and len(x):
+                    link.broadcast(x.view(torch.uint8), 0)
+            return copies
+
+        arrival, size = Arrival(self._task.steps, CLOSING, 1), sum(x.nbytes for x in values)
+        pending = self.membership.start_round(Proposal(arrival, size, self._sample_common(), share))
+        for buffer, x in zip(buffers, self.membership.finish_round(pending)[0], strict=True):
+            buffer.detach().copy_(x.view(buffer.shape))
+
+    def make_mean(self, like: Tensor, codec: Codec | None, *, weight_by_examples: bool) -> "SiteMean":
+        """Return the mean over the sites for updates such as `like`."""
+        return SiteMean(self, like, codec, self.examples if weight_by_examples else 1)
+
+    def start_round(self, x: Tensor, weight: float, exchange: Callable[[LongLink | None, float], Any]) -> Round:
+        """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is not finite."""
+        [is_not_finite] = self.membership.agree(not is_all_finite(x))
+        self._not_finite = (self._not_finite + 1) * is_not_finite
+        if self._not_finite > _MAX_NOT_FINITE:
+            raise _make_divergence_error(f"The last {self._not_finite} updates of this site were", self._task.steps)
+        if is_not_finite:
+            notice(f"The update at step {self._task.steps:,} is not finite, so this site is left out of that round.")
+        weight *= not is_not_finite
+        arrival = Arrival(self._task.steps, self._phase, weight)
+        proposal = Proposal(arrival, len(x), self._sample_common(), lambda link: exchange(link, weight))
+        return self.membership.start_round(proposal)
+
+    def finish_round(self, pending: Round) -> tuple[Any, float]:
+        """Return the result of a round, and the mean weight of its members."""
+        result, weight = self.membership.finish_round(pending)
+        if not weight:
+            raise _make_divergence_error("The updates of all sites were", self._task.steps)
+        self._store_position()
+        self._has_new_round = True
+        return result, weight
+
+    def get_common_weights(self, _: object = None) -> Tensor:
+        """Return a copy of the weights [P] that all sites have after the last round."""
+        return join_common(self._task.registered).to(self._task.objective.weights.device)
+
+    def save(self, comm: Communicator) -> None:
+        """Write a checkpoint of the last committed round, while the next is in flight. `comm` is the site's own."""
+        task = self._task
+        if self._phase != REGULAR or task.steps == self._first_step:  # There is nothing new to save.
+            return
+        owed = {name: x * (x == 1) for name, x in task.registered.items() if name.startswith("owed.")}
+        with self.input_lock, swap_weights(task.objective.weights, self.get_common_weights()):
+            task.save_within_step(comm, owed)
+
+    def catch_new_state(self, train: Callable[[], object]) -> TaskState | None:
+        """Call `train`. If the site is admitted meanwhile, return the state from which its task must start again."""
+        try:
+            train()
+        except Rejoined as rejoined:
+            return TaskState((), rejoined.steps, self._merge(rejoined))
+        return None
+
+    def find_position(self, tensors: Mapping[str, Tensor], steps: int) -> Tensor:
+        """Return the identity of a saved state. That of a job without failures is derived from its weights."""
+        if MEMBERSHIP in tensors:
+            return tensors[MEMBERSHIP]
+        [digest] = self.membership.agree(sum(hash_tensors(_list_common(tensors))) % 2**62)
+        return torch.tensor([[[self.membership.lane.position.origin, steps, digest]]], device="cpu")
+
+    def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
+        """Return whether the job has gone beyond a saved state."""
+        position = self.membership.lane.position
+        saved = tensors[MEMBERSHIP].flatten()[1] if MEMBERSHIP in tensors else steps * (steps >= self._task.steps)
+        return bool(saved < position.round)
+
+    def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
+        """Return the received tensors, and this site's own for the rest."""
+        received = rejoined.tensors
+        for number, buffer in enumerate(self._get_buffers()):
+            if (x := received.pop(f"{_BUFFER}{number}", None)) is not None and x.shape == buffer.shape:
+                buffer.detach().copy_(x)
+        state = self._task.state(settle=False)
+        local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
+        # What this site's codec has not yet sent belongs to weights that it no longer has.
+        local = {name: x for name, x in local.items() if not name.startswith(("unsent", "delta."))}
+        position = torch.tensor(self.membership.lane.position, device="cpu").view(1, 1, -1)
+        weights = {} if "weights" in received else {"weights": join_common(received)}
+        return local | received | weights | {MEMBERSHIP: position}
+
+    def _store_position(self) -> None:
+        self._position.view(-1).copy_(torch.tensor(self.membership.lane.position, device="cpu"))
+
+    def _export(self) -> tuple[int, Mapping[str, Tensor]]:
+        state = self._task.state()
+        replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
+        if self.membership.settings.is_fixed and "weights" in state.tensors:  # whatever their scope
+            replicated["weights"] = state.tensors["weights"]
+        for name in [name for name in replicated if name.startswith("delta.")]:  # needed only until it is applied
+            if not replicated[name.replace("delta.", "owed.")]:
+                del replicated[name]
+        return state.steps, replicated | {f"{_BUFFER}{n}": x for n, x in enumerate(self._get_buffers())}
+
+    def _sample_common(self) -> list[float]:
+        parts = [x[:: len(x) // _SAMPLES + 1].cpu() for x in _list_common(self._task.registered)]
+        sample = torch.cat(parts).double().tolist()
+        return [*sample[:: len(sample) // _SAMPLES + 1], *[0.0] * _SAMPLES][:_SAMPLES]
+
+
+def _list_common(tensors: Mapping[str, Tensor]) -> list[Tensor]:
+    names = [name for name in tensors if _COMMON.fullmatch(name)]
+    return [tensors[name] for name in sorted(names, key=lambda name: (len(name), name))]
+
+
+def join_common(tensors: Mapping[str, Tensor]) -> Tensor:
+    """Return the common weights [P] in a strategy's state, which may hold them in fragments."""
+    return torch.cat(_list_common(tensors))
+
+
+def _make_divergence_error(subject: str, steps: int) -> DivergedError:
+    return DivergedError(f"{subject} not finite at step {steps:,}. To fix this, {DivergedError.remedy}.")
+
+
+class SiteMean:
+    """A mean over the sites with the methods of `BucketedMean`. The input is unchanged until `finish`.
+
+    Attributes:
+        error: This site's compression residual [P] in host memory, or empty without a codec.
+    """
+
+    def __init__(self, sites: Sites, like: Tensor, codec: Codec | None, weight: float) -> None:
+        self._sites, self._codec, self._weight = sites, codec, weight
+        self.error = torch.zeros(len(like) if codec else 0, dtype=like.dtype, device="cpu")
+        self._pending: tuple[Tensor, Round] | None = None
+
+    def __call__(self, x: Tensor) -> None:
+        """Replace the flat tensor `x` with its mean over the sites."""
+        self.begin(x)
+        self.finish()
+
+    def begin(self, x: Tensor) -> None:
+        """Start the round for `x`, which runs in the background."""
+
+        def exchange(link: LongLink | None, weight: float) -> tuple[Tensor, Tensor | None]:
+            with self._sites.input_lock:
+                total = copy_in_pieces(torch.empty_like(x, device="cpu"), x)
+            if weight != 1:
+                total = total.mul_(weight) if weight else total.zero_()
+            if link is None or not len(total):
+                return total, None
+            if self._codec is None:
+                link.allreduce(total, "mean")
+                return total, None
+            mean = BucketedMean(cast(Communicator, link), total, self._codec)
+            mean.error.copy_(self.error)
+            mean(total)
+            return total, mean.error
+
+        self._pending = x, self._sites.start_round(x, self._weight, exchange)
+
+    def serve(self) -> None:
+        """Do nothing, because the round needs no help from training."""
+
+    def finish(self) -> None:
+        """Wait until the round is committed, and store its mean in the input."""
+        assert self._pending is not None
+        (x, pending), self._pending = self._pending, None
+        (total, error), weight = self._sites.finish_round(pending)
+        copy_in_pieces(x, total if weight == 1 else total.div_(weight))
+        if error is not None:
+            self.error.copy_(error)

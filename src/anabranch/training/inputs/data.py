@@ -1,0 +1,270 @@
+"""Data setup for a run: loading, the validation split, example weights, and consistency checks between ranks."""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator, get_untimed
+from anabranch.comm.tensors import broadcast_text
+from anabranch.data import (
+    DataRecord,
+    Dataset,
+    Examples,
+    Fingerprint,
+    compute_fingerprint,
+    sources,
+    with_validation_split,
+)
+from anabranch.data.division import FindIds
+from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.legacy.arrays import apply_legacy_scaling
+from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES, Rules
+from anabranch.data.sources import has_column_types
+from anabranch.errors import DataError, UsageError, flag, unknown_name
+from anabranch.objectives.numerics import Numerics
+from anabranch.objectives.outputs import append_sample_weights
+from anabranch.training.build import build_unchecked_model
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.schema import Config
+from anabranch.training.inputs.text_data import load_text_data
+from anabranch.training.inspection.input_types import make_id_finder
+from anabranch.training.model_advice import suggesting_language_model
+from anabranch.training.old_widths import match_model_width
+from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.formatting import split_names
+from anabranch.utils.status import log_wrapped, logger
+
+load: Callable[..., Dataset] = cast(Any, sources.load).__wrapped__  # The wrapper would spell options as in Python.
+
+
+def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
+    """Load the dataset of `config`, log a description of it, and split off a validation set if one is needed.
+
+    When a run is resumed, `data_note` is the record of the data that it started with.
+    """
+    if config.model.description.is_language_model:
+        log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
+        return dataset
+    load_with = partial(_load, data_note=data_note)
+    with suggesting_language_model(config, config.data.data):
+        dataset = match_model_width(load_with(config), config, load_with)
+    log_dataset(dataset)
+    return with_validation(dataset, config)
+
+
+def _load(config: Config, data_note: DataRecord | None) -> Dataset:
+    options, held_out_fraction = config.data, config.monitored_fraction
+    return load(
+        options.data,
+        **config.load_arguments,
+        scale=options.scale,
+        classes=options.classes,
+        validation_fraction=0.0 if held_out_fraction else options.validation_fraction,
+        dtype=config.training.feature_dtype,
+        binarise=options.binarise,
+        narrow=True,
+        find_ids=make_config_id_finder(config, data_note),
+    )
+
+
+def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindIds | None:
+    """Return a function that detects whether a user-defined model takes integer ids, such as tokens, as input.
+
+    Return None unless the model is given as `module:function`.
+    """
+    if config.model.description.kind != "function":
+        return None
+    numerics = Numerics("float64" if config.training.dtype == "float64" else "float32")
+    build = partial(build_unchecked_model, config.model, config.training.seed, numerics)
+    return make_id_finder(build, config.training.batch_size, data_note, config.data.scale)
+
+
+def with_validation(dataset: Dataset, config: Config) -> Dataset:
+    """Split a validation set off the training set if the run needs one to stop early or to select an epoch."""
+    if not (fraction := config.monitored_fraction) or config.model.description.is_language_model:
+        return dataset  # `load_text_data` has already held out consecutive text.
+    split_dataset = with_validation_split(dataset, fraction, config.training.seed)
+    logger.info(
+        f"Holding out {len(split_dataset.validation or ()):,} training examples to choose when to stop or which epoch "
+        f"to keep. The result is measured on the {len(split_dataset.test):,} test examples."
+    )
+    return split_dataset
+
+
+def log_dataset(dataset: Dataset) -> None:
+    """Log the description of the loaded dataset and the types of a table's columns, wrapped for a terminal."""
+    if preparation := dataset.preparation:
+        for text in (preparation.says, *preparation.file_roles):
+            log_wrapped(text)
+        for line in preparation.describe_columns():
+            logger.info(line)
+
+
+def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
+    """Check that this rank has the same dataset as rank 0 and as when the run started, and return the dataset.
+
+    Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
+    """
+    local_fingerprint = (
+        _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else _get_fingerprint(dataset)
+    )
+    expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), local_fingerprint.as_json()))
+    matched, difference = _match_fingerprint(expected, dataset)
+    if difference:
+        raise DataError(
+            f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
+            "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
+        )
+    return matched
+
+
+def _describe(dataset: Dataset) -> str:
+    """Return "The dataset NAME" to begin an error message, or "The dataset" for unnamed in-memory data."""
+    return "The dataset" if dataset.name == "the data" else f"The dataset {dataset.name}"
+
+
+def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
+    """Raise `DataError` if the run in `folder` was started with a different dataset."""
+    data_note = folder.read_data_record()
+    if data_note is None or not (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
+        return
+    if rules := _find_older_rules(dataset, data_note, folder):
+        raise DataError(
+            f"{_describe(dataset)} does not match the run in {folder.path} ({difference}). That run read its data as "
+            f"an earlier release did. To resume it, pass rules={rules} to anabranch.load. If you already do, or do not "
+            "call load, restore the original data or start a new run."
+        )
+    raise DataError(
+        f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). "
+        f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
+    )
+
+
+def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirectory) -> Rules | None:
+    """Return the earlier `rules` of the run in `folder`, if the user's program may have loaded `dataset` without them.
+
+    Data that Anabranch loads from a path always get the run's rules.
+    """
+    if not folder.config.is_file() or not (config := folder.read_config()).data.data.startswith(PYTHON_OBJECT_PREFIX):
+        return None
+    if not config.run.behavior.typed_columns:
+        return config.run.rules
+    # The run does not store the argument `rules` of `anabranch.load`, but its encoding of a table shows it.
+    stored = data_note.preparation
+    was_untyped = stored is not None and stored.kind == "table" and stored.table is None
+    if not has_column_types(dataset):
+        return None
+    return UNTYPED_RULES if was_untyped else TYPED_RULES if config.run.rules == TYPED_RULES else None
+
+
+def check_table_encoding(dataset: Dataset, folder: RunDirectory) -> None:
+    """Raise `DataError` if the column types of `dataset` make it differ from the data of the run in `folder`.
+
+    Call this before the run is resolved, or else the mismatch is blamed on the size of a model that fits the data.
+    """
+    data_note = folder.read_data_record()
+    if data_note and has_column_types(dataset) and not (data_note.preparation and data_note.preparation.table):
+        check_data_unchanged(dataset, folder)
+
+
+def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Fingerprint:
+    """Return the dataset fingerprint stored in the run directory. A new run first stores `dataset`'s fingerprint."""
+    check_data_unchanged(dataset, folder)
+    data_note = folder.read_data_record()
+    if data_note is None:
+        folder.write_data_record(data_note := DataRecord(_get_fingerprint(dataset), dataset.preparation))
+    return data_note.sketch
+
+
+def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
+    """Check `dataset` against the `expected` fingerprint, and return (dataset, description of any mismatch).
+
+    The description is None if they match. If only the scaling of release 0.1.0 matches the fingerprint, the dataset is
+    returned with that scaling.
+    """
+    difference = expected.difference(_get_fingerprint(dataset))
+    if difference and not expected.difference(_get_fingerprint(legacy := apply_legacy_scaling(dataset))):
+        return legacy, None
+    return dataset, difference
+
+
+def _get_fingerprint(dataset: Dataset) -> Fingerprint:
+    return (
+        dataset.partitions.sketch
+        if dataset.partitions
+        else compute_fingerprint(dataset.train, dataset.test, dataset.classes, dataset.unlabeled)
+    )
+
+
+def apply_class_weights(
+    dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, builtin_loss: bool
+) -> Dataset:
+    """Multiply the weights of the training and validation examples by the weights of their classes.
+
+    `class_weight` is a mapping, or the value of `--class-weight`. Weights are rejected if the run would ignore them,
+    for example if it does not use a built-in loss (`builtin_loss`).
+    """
+    if class_weight is None and dataset.train.weights is None:
+        return dataset
+    if not builtin_loss or isinstance(dataset.train, LazyExamples) or dataset.partitions:
+        raise UsageError(
+            f"This run cannot weight its examples. {flag('class_weight')} and {flag('sample_weight')} require "
+            "supervised training with a built-in loss, and unpartitioned data from arrays or files. Remove these "
+            "options."
+        )
+    if class_weight is None:
+        return dataset
+    factors = _parse_class_weights(dataset, class_weight)
+
+    def apply_weights(examples: Examples) -> Examples:
+        weights = factors[examples.labels] * (1 if examples.weights is None else examples.weights)
+        if not weights.any():
+            raise UsageError(
+                f"{flag('class_weight')} gives every example a weight of 0. Give at least one class a positive weight."
+            )
+        return replace(examples, weights=weights)
+
+    return replace(
+        dataset, train=apply_weights(dataset.train), validation=dataset.validation and apply_weights(dataset.validation)
+    )
+
+
+def pack_sample_weights(examples: Examples) -> Examples:
+    """Return `examples` with their sample weights, if any, packed into the label tensor."""
+    if examples.weights is None or examples.labels is None:
+        return examples
+    return replace(examples, labels=append_sample_weights(examples.labels, examples.weights))
+
+
+def _parse_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, float]) -> Tensor:
+    if not dataset.classes or dataset.train.labels is None:
+        raise UsageError(f"{flag('class_weight')} needs class labels, but {dataset.name} has none. Remove the option.")
+    if class_weight == "balanced":
+        totals = dataset.train.labels.bincount(dataset.train.weights, dataset.classes).double()
+        return torch.where(totals > 0, 1 / totals, 0)
+    entries: list[tuple[str, str, Any]]  # name, "=" and weight
+    if isinstance(class_weight, str):
+        entries = [entry.rpartition("=") for entry in split_names(class_weight)]
+    else:
+        entries = [(f"{name}", "=", weight) for name, weight in class_weight.items()]
+    factors = torch.ones(dataset.classes, dtype=torch.float64)
+    for name, equals, number in entries:
+        try:
+            weight = float(number)
+        except (TypeError, ValueError):
+            weight = math.nan
+        if not (name and 0 <= weight < math.inf):
+            entry = f"{name}{equals}{number}"
+            raise UsageError(
+                f"Invalid {flag('class_weight')} entry '{entry}'. Use 'balanced', or non-negative weights such as "
+                f"{dataset.class_names[0]}=5."
+            )
+        if name not in dataset.class_names:
+            raise unknown_name("class", name, dataset.class_names)
+        factors[dataset.class_names.index(name)] = weight
+    return factors

@@ -1,0 +1,181 @@
+"""`--join`: a run that is one site of a job. Apart from the means of its rounds, it is a run of one worker."""
+
+import json
+import time
+import zlib
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from anabranch.comm.base import Communicator, get_link_usage, get_untimed
+from anabranch.comm.membership.job import Position, make_token
+from anabranch.comm.membership.member import Hooks, Membership, Record
+from anabranch.comm.membership.protocol import SiteSettings
+from anabranch.comm.membership.store_client import Coordinator
+from anabranch.comm.tensors import broadcast_text
+from anabranch.data.examples import Rows
+from anabranch.seeding import derive_seed
+from anabranch.strategies import Shard, Strategy, Task, TaskState
+from anabranch.strategies.base import iter_steps
+from anabranch.strategies.runtime.task import keep_last_edits
+from anabranch.strategies.sync.elastic_group import Sites, list_buffers
+from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
+from anabranch.training.callbacks.progress import Display
+from anabranch.training.config.parallel import parse_site_part
+from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS
+from anabranch.training.journal import RunJournal
+from anabranch.training.outer_settings import OUTER_OPTIONS, adopt_outer_settings, are_outer_settings_shared
+from anabranch.training.replica import ModelReplica
+from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.notices import notice
+from anabranch.utils.option_names import to_standard_name
+
+_OWN_OPTIONS = ("device", "dtype", "products", "eval_every")  # They may suit each site's machines.
+_SHARED_PREPARATION = ("class_names", "columns", "encoding", "scaling", "shape", "targets")
+_INTERVALS = "evaluation intervals"
+
+
+def make_site_shard(rows: Rows, name: str, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool) -> Shard:
+    """Return the data of the site `name`. The batch of each step depends on nothing else, so a restart repeats none."""
+    part, parts = parse_site_part(name) or (0, 1)
+    seed = seed if parts > 1 else derive_seed(seed, zlib.crc32(name.encode()))
+    shard = Shard.for_rank(rows, cast(Communicator, SimpleNamespace(rank=part, size=parts)), batch, seed, dtype)
+    if shard.ordered and parts == 1 and is_first:
+        notice(
+            "A stream is read in its own order, so sites with the same stream would train on the same examples. Give "
+            "each site its own stream, or name the sites 0/N, 1/N and so on, to divide it."
+        )
+    return shard
+
+
+@dataclass(frozen=True)
+class Site:
+    """The site that `run` describes, as one of its processes, `ranks`, sees it."""
+
+    run: ResolvedRun
+    folder: RunDirectory | None
+    ranks: Communicator
+    replica: ModelReplica
+    journal: RunJournal
+    display: Display
+
+    @property
+    def _name(self) -> str:
+        return cast(str, self.run.config.parallel.site)
+
+    def derive_seed(self, seed: int) -> int:
+        """Return this site's seed for dropout and other noise. The number of a part already tells sites apart."""
+        return seed if parse_site_part(self._name) else derive_seed(seed, zlib.crc32(self._name.encode()))
+
+    def train(
+        self, strategy: Strategy, network: nn.Module, name: str, make_task: Callable[[TaskState | None], Task]
+    ) -> Task:
+        """Run `strategy` with the other sites. Its task starts again whenever they have sent their state."""
+        journal, comm, began = self.journal, self.replica.team, time.monotonic()
+        task = make_task(journal.restored(name))
+        journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
+        with ExitStack() as undo:
+            shares_outer = are_outer_settings_shared(strategy, self.replica.get_full_model(network))
+            membership = undo.enter_context(closing(self._join(strategy, network, task, shares_outer=shares_outer)))
+            sites = Sites(membership, partial(list_buffers, network), undo, len(task.shard))
+
+            def begin_wait() -> None:
+                self.display.exclude_wait()
+                sites.save(comm)
+
+            def check_stop() -> None:
+                if signal_number := journal.stop_signal():
+                    sites.save(comm)
+                    raise task.interrupted(signal_number)
+
+            def run_strategy() -> None:
+                nonlocal strategy
+                sites.attach(task)
+                if shares_outer:
+                    strategy = self._adopt_outer_settings(strategy, task)
+                for _ in iter_steps(strategy, task, comm):
+                    pass
+
+            membership.hooks = Hooks(begin_wait, check_stop)
+            while received := sites.catch_new_state(run_strategy):
+                task = make_task(_continue_at(received, task))
+            keep_last_edits(task)
+            sites.close()
+            usage, waited = membership.lane.meter.read(), membership.waited
+            if sites.fixed:
+                usage, waited = get_link_usage(sites.fixed) or usage, cast(Any, sites.fixed).time_spent().waiting
+            meters = [*usage, time.monotonic() - began - waited, waited]
+            journal.record_link(torch.tensor(meters, dtype=torch.float64, device="cpu"))
+        journal.end()
+        return task
+
+    def _adopt_outer_settings(self, strategy: Strategy, task: Task) -> Strategy:
+        adopted: Strategy = adopt_outer_settings(strategy, task, self.run.config)
+        if adopted is not strategy and self.folder and self.ranks.rank == 0:
+            settings = {name: getattr(adopted, name) for name in OUTER_OPTIONS}
+            self.folder.write_config(self.folder.read_config().with_options(**settings))
+        return adopted
+
+    def _join(self, strategy: Strategy, network: nn.Module, task: Task, *, shares_outer: bool) -> Membership:
+        options, ranks = self.run.config.parallel, get_untimed(self.ranks)
+        token = broadcast_text(ranks, make_token())
+        terms = describe_strategy(strategy, "join") | self._describe_options(task)
+        for name in OUTER_OPTIONS if shares_outer else ():
+            del terms[name]
+        terms |= describe_module(self.replica.get_full_model(network), ranks.allreduce)
+        if sharding := self.replica.sharding:
+            terms["the hash of the frozen parameters"] = _hash_text(json.dumps(dict(sharding.frozen)))
+        settings = SiteSettings(
+            Coordinator.find(options.join),
+            f"{self._name}#{token}",
+            terms,
+            options.min_replicas or 1,
+            options.deadline,
+            is_fixed=options.strategy == "allreduce",
+            lane=ranks.rank,
+            lanes=ranks.size,
+        )
+        return Membership(settings, Position(int(token, 16), 0, 0), ranks.allreduce, self._record)
+
+    def _describe_options(self, task: Task) -> dict[str, str]:
+        """Return what else must be equal on all sites. Their data may differ, but not how those are prepared."""
+        config, preparation = self.run.config, self.run.dataset.preparation
+        names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] == "training" and name not in _OWN_OPTIONS]
+        terms = {to_standard_name(name): str(config[name]) for name in names}
+        terms["epochs"] = str(config.training.epoch_limit)  # A default that `max_steps` replaces is not stored.
+        terms["min_replicas"] = str(config.parallel.min_replicas or 1)
+        if config.training.max_steps is None:
+            terms["the number of steps in an epoch"] = str(task.shard.steps)
+        if preparation:
+            parts = {name: x for name, x in preparation.as_json().items() if name in _SHARED_PREPARATION}
+            terms["the hash of the data's scaling and classes"] = _hash_text(json.dumps(parts, sort_keys=True))
+        return terms
+
+    def _record(self, entry: Record) -> None:
+        if self.folder and self.ranks.rank == 0:
+            self.folder.append_membership(entry)
+
+
+def _hash_text(text: str) -> str:
+    return f"{zlib.crc32(text.encode()):x}"
+
+
+def _continue_at(state: TaskState, task: Task) -> TaskState:
+    """Return `state` with the position in the data and in the schedule that belongs to its step."""
+    epochs, position = divmod(state.steps, task.shard.steps)
+    tensors = dict(state.tensors)
+    if "optimizer.0.updates" in tensors:
+        tensors["optimizer.0.updates"] = torch.tensor(state.steps, device="cpu")
+        tensors.pop("optimizer.0.rates", None)
+    if task.eval_every:
+        tensors[_INTERVALS] = torch.tensor([[[epochs, 0, 0]]], dtype=torch.float64, device="cpu")
+    # The task counts epochs by their errors. No stopping rule reads the values of those that this site has missed.
+    errors = task.errors if task.eval_every else [*task.errors, *[0.0] * epochs][:epochs]
+    return replace(state, tensors=tensors, errors=tuple(errors), position=position)
