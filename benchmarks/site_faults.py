@@ -37,7 +37,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import anabranch
-from anabranch.comm.membership import protocol as lane
+from anabranch.comm.membership import protocol
 from anabranch.comm.membership.member import Membership
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from harness.sites import Hosts, open_hosts, wait_until
@@ -148,7 +148,7 @@ def read_common(replica: anabranch.Spread, model: nn.Linear) -> Tensor:
 
 def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> None:
     """Write each entry of the membership log at once, since a kill may follow, and show when the state is arriving."""
-    log, receive = Membership._log, lane.receive_state
+    log, receive = Membership._log, protocol.receive_state
 
     def log_and_write(self: Membership, kind: str, **entry: object) -> None:
         log(self, kind, **entry)
@@ -158,7 +158,7 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> None:
         phase.fill_(RECEIVING)
         return receive(*arguments)
 
-    Membership._log, lane.receive_state = log_and_write, show_and_receive
+    Membership._log, protocol.receive_state = log_and_write, show_and_receive
 
 
 def save(replica: anabranch.Spread, path: Path) -> None:

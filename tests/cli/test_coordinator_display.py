@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from anabranch.cli.coordinator import _watch
 from anabranch.comm.membership.job import Job
-from anabranch.comm.membership.store_client import Pulse
+from anabranch.comm.membership.store_client import Heartbeat
 
 
 def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
@@ -12,19 +12,19 @@ def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
     states = [
         (Job(attempt="1", members=["a#1", "b#1"]), {}),
         (alone, {}),
-        (alone, {"b#2#0": Pulse({"waits": "terms"})}),
+        (alone, {"b#2#0": Heartbeat({"waits": "terms"})}),
         (alone, {}),  # between waiting and membership
         (Job(attempt="3", members=["a#1", "b#2"]), {}),
         (Job(attempt="4", members=["a#1"]), {}),
     ]
-    board = SimpleNamespace()
+    client = SimpleNamespace()
 
     def wait(_seconds):
         if not states:
             return True
-        board.job, board.pulses = states.pop(0)
+        client.job, client.heartbeats = states.pop(0)
         return False
 
-    _watch(board, SimpleNamespace(wait=wait))
+    _watch(client, SimpleNamespace(wait=wait))
     shown = [line.split(maxsplit=1)[1] for line in capsys.readouterr().out.splitlines() if line.startswith("  b ")]
     assert shown == ["trains", "has left or failed", "waits to be admitted", "trains", "has left or failed"]

@@ -1,7 +1,6 @@
 """The state of a job across sites as a function of its log, and the checks of what a peer sends."""
 
 import json
-from dataclasses import asdict
 
 import pytest
 import torch
@@ -13,9 +12,9 @@ from anabranch.errors import CommunicationError, UsageError
 
 
 class Log:
-    def __init__(self, members="ab", lanes=1):
+    def __init__(self, members="ab", site_size=1):
         self.text = b""
-        self.post("claim", job=asdict(Job(members=list(members), lanes=lanes, position=Position(7, 0, 0))))
+        self.post("claim", job=Job(members=list(members), site_size=site_size, position=Position(7, 0, 0)).to_json())
 
     @property
     def job(self):
@@ -31,8 +30,8 @@ class Log:
             self.post("vote", process=process)
 
 
-def test_last_vote_of_all_lanes_commits_the_round():
-    log = Log(lanes=2)
+def test_last_vote_of_all_site_size_commits_the_round():
+    log = Log(site_size=2)
     log.vote("a#0", "a#1", "b#0")
     assert log.job.position.round == 0
     assert log.job.list_absent() == ["b"]
@@ -54,8 +53,8 @@ def test_drop_and_commit_exclude_each_other_whichever_comes_first():
     assert (committed.job.position.round, committed.job.members) == (1, ["a", "b"])
 
 
-def test_newcomer_is_ready_with_all_of_its_lanes_and_falls_with_its_source():
-    log = Log(lanes=2)
+def test_newcomer_is_ready_with_all_of_its_site_size_and_falls_with_its_source():
+    log = Log(site_size=2)
     log.post("admit", site="c", limit=9)
     log.post("ready", transfer=log.job.transfer, process="c#0", seconds=1)
     assert log.job.ready == ["a", "b"]
@@ -124,3 +123,11 @@ def test_invalid_heartbeat_timeout_is_an_error(text, monkeypatch):
     monkeypatch.setenv(HEARTBEAT_SECONDS, text)
     with pytest.raises(UsageError, match="at least 1 second"):
         read_heartbeat_seconds()
+
+
+def test_job_is_sent_under_the_keys_of_earlier_releases():
+    sent = json.loads(Job(settings_hash="abc", site_size=3).to_log())["job"]
+    assert (sent["terms"], sent["lanes"]) == ("abc", 3)
+    assert not {"settings_hash", "site_size"} & {*sent}
+    job = Job.from_log(encode({"kind": "snapshot", "job": {"terms": "abc", "lanes": 3}}))
+    assert (job.settings_hash, job.site_size) == ("abc", 3)

@@ -20,8 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
 from anabranch.comm.long_link import LongLink
-from anabranch.comm.membership import protocol as lane
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Board
+from anabranch.comm.membership import protocol
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
 from anabranch.errors import CommunicationError
 
 FOLDER = Path(sys.argv[1])
@@ -162,7 +162,11 @@ def kill_before_vote():
         votes = set()
         if rank == 0:
             intercept(
-                Board, "post", 1, die, lambda _, e: e["kind"] == "vote" and len(votes.add(e["attempt"]) or votes) > 1
+                StoreClient,
+                "post",
+                1,
+                die,
+                lambda _, e: e["kind"] == "vote" and len(votes.add(e["attempt"]) or votes) > 1,
             )
 
     processes = [fork(train_together, rank, 3, 1, fault) for rank in range(3)]
@@ -185,7 +189,13 @@ def freeze():
         signal.raise_signal(signal.SIGSTOP)
 
     def watch():
-        intercept(lane.Lane, "miss_sites", 1, lambda: os.kill(sleeper, signal.SIGCONT), lambda _, job, n: job.dropped)
+        intercept(
+            protocol.RoundProtocol,
+            "report_missing_sites",
+            1,
+            lambda: os.kill(sleeper, signal.SIGCONT),
+            lambda _, job, n: job.dropped,
+        )
 
     sleeper = fork(run_site, coordinator, 1, lambda: intercept(LongLink, "allreduce", 2, stop))
     check([result(fork(run_site, coordinator, 0, watch)), result(sleeper)], [["01", "0", "01", "01"]])
@@ -196,7 +206,7 @@ def kill_in_join():
     coordinator = Remote()
     stayer = fork(run_site, coordinator, 0)
     os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(LongLink, "allreduce", 2, die)), 0)
-    os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(lane, "receive_state", 1, die)), 0)
+    os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(protocol, "receive_state", 1, die)), 0)
     newcomer = fork(run_site, coordinator, 1)
     check([result(stayer), result(newcomer)], [["01", "0", "0", "01"], ["01", "0", "01", "01"]])
 

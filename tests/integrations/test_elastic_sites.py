@@ -10,8 +10,8 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
-from anabranch.comm.membership import store_client as board
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Board
+from anabranch.comm.membership import store_client
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.strategies.sync.shared_settings import ELASTIC
@@ -36,12 +36,12 @@ def join_hooks(*hooks):
 
 
 def await_newcomer(replica):
-    lane = replica._sites.membership.lane
-    wait_until(lambda: lane.list_waiting(lane.board.job))
+    protocol = replica._elastic_group.membership.protocol
+    wait_until(lambda: protocol.list_waiting(protocol.client.job))
 
 
 def wait_for_job(coordinator):
-    with closing(Board(board.Coordinator.find(coordinator.address))) as watcher:
+    with closing(StoreClient(store_client.Coordinator.find(coordinator.address))) as watcher:
         wait_until(lambda: watcher.job and watcher.job.members)
 
 

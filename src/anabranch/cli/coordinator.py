@@ -14,7 +14,7 @@ import tyro
 from torch._C._distributed_c10d import TCPStore
 
 from anabranch.comm.membership.job import Job, get_name, get_site
-from anabranch.comm.membership.store_client import Board, Coordinator, Pulse
+from anabranch.comm.membership.store_client import Coordinator, Heartbeat, StoreClient
 from anabranch.errors import UsageError
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, format_count, format_name_list, wrap_lines
@@ -62,10 +62,10 @@ def main(arguments: Sequence[str]) -> int:
         _print("Only this machine can reach that address. For others, use --listen.")
     else:
         notice("Connections are neither authenticated nor encrypted. Use a private network or a VPN.")
-    board = Board(Coordinator(local, port))
-    _watch(board, stopped)
-    has_sites = bool(board.job and board.job.members)
-    board.close()
+    client = StoreClient(Coordinator(local, port))
+    _watch(client, stopped)
+    has_sites = bool(client.job and client.job.members)
+    client.close()
     del store
     _print("Stopped." + " Running sites wait until a coordinator is back at this address." * has_sites)
     return 0
@@ -85,17 +85,17 @@ def _listen(text: str) -> socket.socket:
         ) from None
 
 
-def _watch(board: Board, stopped: threading.Event) -> None:
+def _watch(client: StoreClient, stopped: threading.Event) -> None:
     """Print the sites whenever their situation changes, and now and then while they make progress."""
     attempt, waits_since, printed, printed_at = "", 0.0, None, 0.0
     members, lost, dropped = set[str](), set[str](), set[str]()
     while not stopped.wait(_REFRESH_SECONDS):
-        if (job := board.job) is None or not job.attempt:
+        if (job := client.job) is None or not job.attempt:
             continue
         now = time.monotonic()
         if job.attempt != attempt or not job.arrivals:
             attempt, waits_since = job.attempt, now
-        rows = describe_sites(job, board.pulses, is_held_up=now - waits_since > _LONG_WAIT_SECONDS)
+        rows = describe_sites(job, client.heartbeats, is_held_up=now - waits_since > _LONG_WAIT_SECONDS)
         # The job forgets a lost site after one round, which can pass between two looks. A drop counts only once,
         # because a site that has returned has no row for a moment while it is admitted.
         lost |= members | set(map(get_name, job.dropped.keys() - dropped))
@@ -112,22 +112,22 @@ def _watch(board: Board, stopped: threading.Event) -> None:
                 _print(line)
 
 
-def describe_sites(job: Job, pulses: Mapping[str, Pulse], *, is_held_up: bool) -> list[tuple[str, str, str]]:
+def describe_sites(job: Job, heartbeats: Mapping[str, Heartbeat], *, is_held_up: bool) -> list[tuple[str, str, str]]:
     """Return the name, the step and the activity of each site. `is_held_up` tells that a round takes long."""
     absent, rows = job.list_absent(), []
     for site in dict.fromkeys([*job.members, *map(get_site, job.roster)]):
-        lanes = [pulses.get(process, Pulse()) for process in job.list_processes(site)]
-        step = lanes[0].status.get("step")
-        is_silent = max(pulse.silence for pulse in lanes) > _LONG_WAIT_SECONDS
+        of_site = [heartbeats.get(process, Heartbeat()) for process in job.list_processes(site)]
+        step = of_site[0].status.get("step")
+        is_silent = max(heartbeat.silence for heartbeat in of_site) > _LONG_WAIT_SECONDS
         if site not in job.members:
-            if is_silent or not lanes[0].status.get("waits"):
+            if is_silent or not of_site[0].status.get("waits"):
                 continue
             activity = "waits to be admitted"
         elif is_silent:
             activity = "silent"
         elif site == job.receiver:
             activity = f"receives the state of {get_name(job.members[0])}"
-        elif missing := lanes[0].status.get("missing"):
+        elif missing := of_site[0].status.get("missing"):
             activity = f"waits for {missing} more to join"
         elif is_held_up and site not in absent:
             activity = f"waits for {format_name_list([*map(get_name, absent)])}" if absent else "exchanges"

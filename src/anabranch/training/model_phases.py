@@ -56,7 +56,7 @@ from anabranch.training.pretrain import LikelihoodMonitor, pretrain
 from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
 from anabranch.training.run import ResolvedRun, count_surviving_servers, get_surviving_ranks, run_on_leader
 from anabranch.training.run_directory import RunDirectory
-from anabranch.training.site_run import Site, make_site_shard
+from anabranch.training.site_run import SiteRun, make_site_shard
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter
@@ -353,7 +353,7 @@ class ModelPhases(ResolvedPhases):
             warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)
         join = None
         if run.config.parallel.join is not None:
-            site = Site(run, self._workload.folder, self._ranks, self._replica, journal, self._workload.display)
+            site = SiteRun(run, self._workload.folder, self._ranks, self._replica, journal, self._workload.display)
             join, plan = (
                 partial(site.train, plan.strategy, network, name),
                 replace(plan, seed=site.derive_seed(plan.seed)),

@@ -24,7 +24,7 @@ from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.runtime.task import keep_last_edits
-from anabranch.strategies.sync.elastic_group import Sites, list_buffers
+from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.parallel import parse_site_part
@@ -56,8 +56,8 @@ def make_site_shard(rows: Rows, name: str, batch: int, seed: int, dtype: torch.d
 
 
 @dataclass(frozen=True)
-class Site:
-    """The site that `run` describes, as one of its processes, `ranks`, sees it."""
+class SiteRun:
+    """The training of a `run` that is one site of a job. `ranks` are the site's processes."""
 
     run: ResolvedRun
     folder: RunDirectory | None
@@ -84,7 +84,7 @@ class Site:
         with ExitStack() as undo:
             shares_outer = are_outer_settings_shared(strategy, self.replica.get_full_model(network))
             membership = undo.enter_context(closing(self._join(strategy, network, task, shares_outer=shares_outer)))
-            sites = Sites(membership, partial(list_buffers, network), undo, len(task.shard))
+            sites = ElasticGroup(membership, partial(list_buffers, network), undo, len(task.shard))
 
             def begin_wait() -> None:
                 self.display.exclude_wait()
@@ -108,7 +108,7 @@ class Site:
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)
             sites.close()
-            usage, waited = membership.lane.meter.read(), membership.waited
+            usage, waited = membership.protocol.meter.read(), membership.waited
             if sites.fixed:
                 usage, waited = get_link_usage(sites.fixed) or usage, cast(Any, sites.fixed).time_spent().waiting
             meters = [*usage, time.monotonic() - began - waited, waited]
@@ -126,21 +126,21 @@ class Site:
     def _join(self, strategy: Strategy, network: nn.Module, task: Task, *, shares_outer: bool) -> Membership:
         options, ranks = self.run.config.parallel, get_untimed(self.ranks)
         token = broadcast_text(ranks, make_token())
-        terms = describe_strategy(strategy, "join") | self._describe_options(task)
+        shared_settings = describe_strategy(strategy, "join") | self._describe_options(task)
         for name in OUTER_OPTIONS if shares_outer else ():
-            del terms[name]
-        terms |= describe_module(self.replica.get_full_model(network), ranks.allreduce)
+            del shared_settings[name]
+        shared_settings |= describe_module(self.replica.get_full_model(network), ranks.allreduce)
         if sharding := self.replica.sharding:
-            terms["the hash of the frozen parameters"] = _hash_text(json.dumps(dict(sharding.frozen)))
+            shared_settings["the hash of the frozen parameters"] = _hash_text(json.dumps(dict(sharding.frozen)))
         settings = SiteSettings(
             Coordinator.find(options.join),
             f"{self._name}#{token}",
-            terms,
+            shared_settings,
             options.min_replicas or 1,
             options.deadline,
             is_fixed=options.strategy == "allreduce",
-            lane=ranks.rank,
-            lanes=ranks.size,
+            site_rank=ranks.rank,
+            site_size=ranks.size,
         )
         return Membership(settings, Position(int(token, 16), 0, 0), ranks.allreduce, self._record)
 
@@ -148,15 +148,19 @@ class Site:
         """Return what else must be equal on all sites. Their data may differ, but not how those are prepared."""
         config, preparation = self.run.config, self.run.dataset.preparation
         names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] == "training" and name not in _OWN_OPTIONS]
-        terms = {to_standard_name(name): str(config[name]) for name in names}
-        terms["epochs"] = str(config.training.epoch_limit)  # A default that `max_steps` replaces is not stored.
-        terms["min_replicas"] = str(config.parallel.min_replicas or 1)
+        shared_settings = {to_standard_name(name): str(config[name]) for name in names}
+        shared_settings["epochs"] = str(
+            config.training.epoch_limit
+        )  # A default that `max_steps` replaces is not stored.
+        shared_settings["min_replicas"] = str(config.parallel.min_replicas or 1)
         if config.training.max_steps is None:
-            terms["the number of steps in an epoch"] = str(task.shard.steps)
+            shared_settings["the number of steps in an epoch"] = str(task.shard.steps)
         if preparation:
             parts = {name: x for name, x in preparation.as_json().items() if name in _SHARED_PREPARATION}
-            terms["the hash of the data's scaling and classes"] = _hash_text(json.dumps(parts, sort_keys=True))
-        return terms
+            shared_settings["the hash of the data's scaling and classes"] = _hash_text(
+                json.dumps(parts, sort_keys=True)
+            )
+        return shared_settings
 
     def _record(self, entry: Record) -> None:
         if self.folder and self.ranks.rank == 0:
@@ -179,3 +183,6 @@ def _continue_at(state: TaskState, task: Task) -> TaskState:
     # The task counts epochs by their errors. No stopping rule reads the values of those that this site has missed.
     errors = task.errors if task.eval_every else [*task.errors, *[0.0] * epochs][:epochs]
     return replace(state, tensors=tensors, errors=tuple(errors), position=position)
+
+
+Site = SiteRun  # deprecated

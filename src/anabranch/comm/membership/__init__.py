@@ -1,10 +1,10 @@
 """Membership of sites that start separately, fail, and join a running job. They meet at a torch key-value store.
 
-    job.py      the state of a job, which every process computes from one log of events
-    board.py    the connection to the store: that log, and the heartbeats
-    group.py    Gloo connections between the members, and the transfer of a state to a newcomer
-    lane.py     what each process of a site does in the background to get a place in the job and through a round
-    member.py   the site as a whole, which training calls
+    member.py         `Membership`: the calls with which training enters a job, runs rounds and admits newcomers
+    protocol.py       `RoundProtocol`: one process's decisions in the background, such as when to drop a site
+    group.py          Gloo connections between the members, and the messages that carry the state to a newcomer
+    store_client.py   `StoreClient`: reads and appends to the job's log of events, and exchanges heartbeats
+    job.py            `Job`: the state that every process computes from that log
 
 There is no leader. The store only puts the events in order, and the sites can restore all that it holds.
 """

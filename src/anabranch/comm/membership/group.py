@@ -15,7 +15,7 @@ from torch._C._distributed_c10d import Store, Work
 
 from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections
 from anabranch.comm.membership.job import Job
-from anabranch.comm.membership.store_client import Board
+from anabranch.comm.membership.store_client import StoreClient
 from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect, make_group
 from anabranch.comm.torch.link import GlooLink
 from anabranch.comm.torch.messages import DTYPES
@@ -42,7 +42,7 @@ def run_in_background(function: Callable[[], T]) -> Future[T]:
 
 
 def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
-    """Copy the flat `x` to `out`, and return that. Between a GPU and the host it uses a small pinned buffer."""
+    """Copy the flat tensor `x` to `out`, and return `out`. Between a GPU and the host, use a small pinned buffer."""
     if out.is_cuda == x.is_cuda:
         return out.copy_(x)
     buffer = torch.empty(min(len(x), _PINNED_BYTES // x.itemsize) or 1, dtype=x.dtype, device="cpu", pin_memory=True)
@@ -52,24 +52,27 @@ def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
 
 
 class Connections:
-    """The connections with the ID `name` between the same `lane` of some `members`, of which this is number `rank`.
+    """The Gloo connections from this process to the processes of the same `site_rank` in other sites.
 
-    Another thread may `close` them at any time, which ends all waits on them with a `RuntimeError`.
+    `name` is their ID in the job. They join `size` sites, of which this one is number `rank`. Another thread may close
+    them at any time, which ends all waits on them with a `RuntimeError`.
 
     Attributes:
         active_at: The time at which a transfer last completed.
     """
 
-    def __init__(self, board: Board, job: Job, name: str, lane: int, rank: int, size: int, address: str) -> None:
+    def __init__(
+        self, client: StoreClient, job: Job, name: str, site_rank: int, rank: int, size: int, address: str
+    ) -> None:
         self.name, self.active_at, self.is_closed = name, time.monotonic(), False
-        self._board, self._lane, self._rank, self._size, self._address = board, lane, rank, size, address
+        self._client, self._site_rank, self._rank, self._size, self._address = client, site_rank, rank, size, address
         self._round_trip = job.round_trip
         self._count = min(job.connections or choose_connections(job.round_trip, max(2, size)) or 1, _MAX_CONNECTIONS)
         self._groups: list[Future[ProcessGroup]] = []
         self._link: GlooLink | None = None
 
     def open(self, meter: LinkMeter) -> GlooLink:
-        """Return the transport, and connect if this is the first call. Collective."""
+        """Return the link to the other sites. The first call connects, and all of those sites must make it."""
         if self._link is None:
             # One group with all connections would make them one after the other, in several round trips each.
             self._groups = [run_in_background(lambda n=n: self._connect(n)) for n in range(self._count)]  # type: ignore[misc]
@@ -86,9 +89,9 @@ class Connections:
             group.add_done_callback(lambda made: None if made.exception() else disconnect(made.result(), 1))
 
     def _connect(self, number: int) -> ProcessGroup:
-        store = _LogStore(self._board, self)  # Python must keep it alive while Gloo calls it.
-        rendezvous = Rendezvous(store, self._rank, self._size, self._address, self._board.timeout)
-        group = make_group(rendezvous, f"{self._lane}.{number}", self._rank, self._size, 1)
+        store = _LogStore(self._client, self)  # Python must keep it alive while Gloo calls it.
+        rendezvous = Rendezvous(store, self._rank, self._size, self._address, self._client.timeout)
+        group = make_group(rendezvous, f"{self._site_rank}.{number}", self._rank, self._size, 1)
         if self.is_closed:
             disconnect(group, 1)
         return group
@@ -96,24 +99,24 @@ class Connections:
     # The part of a process group that `GlooLink` uses.
 
     def rank(self) -> int:
-        """Return the number of this member."""
+        """Return the number of this site among the connected sites."""
         return self._rank
 
     def size(self) -> int:
-        """Return the number of members."""
+        """Return the number of connected sites, including this one."""
         return self._size
 
     def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> "_WatchedWork":
-        """Start a send on the connection for `tag`."""
+        """Start sending `tensors` to the site with the number `to`. The `tag` selects the connection."""
         return _WatchedWork(self, self._groups[tag % self._count].result().send(tensors, to, tag))
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> "_WatchedWork":
-        """Start a receive on the connection for `tag`."""
+        """Start receiving `tensors` from the site with the number `source`. The `tag` selects the connection."""
         return _WatchedWork(self, self._groups[tag % self._count].result().recv(tensors, source, tag))
 
 
 class _WatchedWork:
-    """A transfer without Gloo's timeout. Heartbeats and `active_at` tell a slow peer from a lost one."""
+    """A Gloo send or receive that records when it completes, so that the protocol can detect a stalled link."""
 
     def __init__(self, connections: Connections, work: Work) -> None:
         self._connections, self._work = connections, work
@@ -124,23 +127,26 @@ class _WatchedWork:
 
 
 class _LogStore(Store):
-    """The store through which Gloo exchanges addresses. They travel in the job's log, and a wait can be ended."""
+    """A torch store through which Gloo exchanges its addresses, as events in the job's log.
 
-    def __init__(self, board: Board, connections: Connections) -> None:
+    Unlike with a `TCPStore`, closing the connections ends a wait for an address.
+    """
+
+    def __init__(self, client: StoreClient, connections: Connections) -> None:
         super().__init__()
-        self._board, self._connections, self._own = board, connections, dict[str, str]()
+        self._client, self._connections, self._own = client, connections, dict[str, str]()
 
     def set(self, key: str, value: Any) -> None:
         self._own[key] = (value.encode() if isinstance(value, str) else bytes(value)).hex()
         self._post_missing({})
 
     def get(self, key: str) -> bytes:
-        job, name = self._board.job, self._connections.name
+        job, name = self._client.job, self._connections.name
         while key not in (known := (job.addresses.get(name, {}) if job else {})) | self._own:
             if self._connections.is_closed:
                 raise RuntimeError("The connections were closed.")
             self._post_missing(known)
-            job = self._board.wait(job)
+            job = self._client.wait(job)
         return bytes.fromhex((known | self._own)[key])
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002
@@ -149,11 +155,11 @@ class _LogStore(Store):
 
     def _post_missing(self, known: Mapping[str, str]) -> None:
         for key in self._own.keys() - known.keys():
-            self._board.post({"kind": "address", "group": self._connections.name, "key": key, "value": self._own[key]})
+            self._client.post({"kind": "address", "group": self._connections.name, "key": key, "value": self._own[key]})
 
 
 def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> None:
-    """Send a state from rank 0 of a pair. It has `steps` and named `tensors`."""
+    """Send the job's step count and named `tensors` to a newcomer, which is rank 1 of `link`."""
     layout = {name: [DTYPES.index(x.dtype), list(x.shape)] for name, x in tensors.items()}
     header = torch.frombuffer(bytearray(json.dumps(layout).encode()), dtype=torch.uint8)
     link.gather_small(torch.tensor([steps, len(header)], device="cpu"))
@@ -170,7 +176,7 @@ def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> Non
 
 
 def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor]]:
-    """Return the steps and the tensors of `send_state`. Raise an error instead of allocating over `max_bytes`."""
+    """Receive the step count and the tensors that `send_state` sends. Refuse a state larger than `max_bytes`."""
     steps, length = link.gather_small(torch.zeros(2, dtype=torch.int64, device="cpu"))[0].tolist()
     if steps < 0 or not 0 < length <= _MAX_HEADER_BYTES:
         raise _make_refusal(f"a list of {length:,} bytes at step {steps:,}")

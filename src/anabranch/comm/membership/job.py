@@ -1,17 +1,17 @@
 """The state of a job across sites, as a function of a log of events. All who read the log reach the same decisions.
 
-A site is one or more processes, its *lanes*, each of which exchanges its shard with the same lane of the other sites.
+A site has one or more processes. Each exchanges its shard with the process of the same site rank in the other sites.
 A round takes one or more *attempts*. All members arrive, exchange copies of their updates, and vote. The last vote
 commits the round. Any change of the members ends the attempt instead, and the round is tried again:
 
-    event     posted by                      effect
-    arrive    each lane of each member       says at which step it is, and with what weight it contributes
-    vote      each lane, with the mean       commits the round if it is the last vote
-    drop      anybody                        removes sites, or with none only starts another attempt
-    enter     a site with the job's state    adds it
-    admit     the first member               adds a newcomer, to which it then sends the state
-    ready     each lane of that newcomer     lets the next round begin
-    claim     a site with a newer state      replaces the job, as at its start or after the store was lost
+    event     posted by                        effect
+    arrive    each process of each member      says at which step it is, and with what weight it contributes
+    vote      each process that has the mean   commits the round if it is the last vote
+    drop      any process                      removes sites, or with none only starts another attempt
+    enter     a site with the job's state      adds that site
+    admit     the oldest member                adds a newcomer, to which that member then sends the state
+    ready     each process of that newcomer    lets the next round begin
+    claim     a site with a newer state        replaces the job, as at its start or after the store was lost
 
 An event names the attempt that its sender knew, and is ignored in any other. So it is safe to post one twice.
 """
@@ -30,9 +30,15 @@ REGULAR, ENDING, CLOSING = range(3)
 
 Event = dict[str, Any]
 
+_KEYS = {"settings_hash": "terms", "site_size": "lanes"}  # Sites of earlier releases expect these keys for the fields.
+
 
 class Position(NamedTuple):
-    """The identity of a replicated state: its job, its number of committed rounds, and a hash of who was in them."""
+    """The identity of the training state that a site holds.
+
+    `origin` is the random ID of its job, `round` counts the committed rounds, and `history` is a hash of the sites that
+    took part in them.
+    """
 
     origin: int
     round: int
@@ -40,7 +46,10 @@ class Position(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """A lane's announcement in a round. `weight` is 0 if it contributes nothing."""
+    """A process's announcement that it has reached a round.
+
+    `phase` is `REGULAR`, `ENDING` or `CLOSING`. `weight` is the weight of its update in the mean, and 0 if it has none.
+    """
 
     step: int
     phase: int
@@ -48,7 +57,11 @@ class Arrival(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A committed round: its attempt, its step, the weight of each member, and why others were dropped, by ID."""
+    """The record of a committed round.
+
+    `weights` has each member's weight in the mean, and `dropped` the reason why each other site was removed. Both are
+    keyed by site ID.
+    """
 
     attempt: str
     step: int
@@ -62,7 +75,7 @@ def make_token() -> str:
 
 
 def get_site(process: str) -> str:
-    """Return the ID of the site to which a process, SITE#LANE, belongs."""
+    """Return the ID of the site to which a process belongs. A process ID has the form SITE#RANK."""
     return process.rpartition("#")[0]
 
 
@@ -73,15 +86,15 @@ def get_name(member: str) -> str:
 
 @dataclass
 class Job:
-    """The state of a job. Without members, it waits for a claim.
+    """The shared state of a job across sites. A job without members waits for a site to start it with a claim event.
 
     Attributes:
         attempt: ID of the current attempt.
         group: ID of the connections between the members, which a commit keeps.
-        terms: Hash of the settings that all sites must share.
-        position: The state that the members hold.
+        settings_hash: Hash of the settings that all sites must share.
+        position: Identity of the training state that the members hold.
         members: IDs of the sites, the oldest first.
-        lanes: Number of processes of each site.
+        site_size: Number of processes of each site.
         round_trip: Longest round trip of a member to the store, in seconds.
         connections: Number of connections to each peer that a member has asked for, or 0.
         last: The latest committed round.
@@ -89,8 +102,8 @@ class Job:
         expected: Number of sites that the job had before all of them stopped, until it commits another round.
         failures: Number of attempts in a row that failed although all members were alive.
         dropped: Why sites were removed since the last commit, by ID.
-        receiver: ID of the member to which the first member is sending the state, or "".
-        transfer: ID of the connections between those two.
+        receiver: ID of the member to which the oldest member is sending the state, or "".
+        transfer: ID of the connections for that transfer.
         received: The receiver's processes that have their part of the state.
         transfer_seconds: Time that transfers have taken since the last commit.
         arrivals: The announcements in this attempt, by process.
@@ -101,10 +114,10 @@ class Job:
 
     attempt: str = ""
     group: str = ""
-    terms: str = ""
+    settings_hash: str = ""
     position: Position = Position(0, 0, 0)  # noqa: RUF009
     members: list[str] = field(default_factory=list)
-    lanes: int = 1
+    site_size: int = 1
     round_trip: float = 0.0
     connections: int = 0
     last: Commit | None = None
@@ -123,7 +136,7 @@ class Job:
 
     @classmethod
     def from_log(cls, log: bytes) -> "Job":
-        """Return the state after the events in `log`, one per line. Lines that are not events are ignored."""
+        """Return the job that results from the events in `log`, one per line. Other lines are ignored."""
         job = cls()
         for line in log.splitlines():
             with suppress(ValueError, TypeError, KeyError, IndexError, AttributeError, RecursionError):
@@ -131,20 +144,24 @@ class Job:
         return job
 
     def to_log(self) -> bytes:
-        """Return a log of one line that leads to this state."""
-        return encode({"kind": "snapshot", "job": asdict(self)})
+        """Return a log of a single snapshot event, from which `from_log` restores this job."""
+        return encode({"kind": "snapshot", "job": self.to_json()})
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the job's fields as a dictionary, under the keys with which they are sent to other sites."""
+        return {_KEYS.get(name, name): value for name, value in asdict(self).items()}
 
     def list_processes(self, member: str) -> list[str]:
-        """Return the IDs of the lanes of a site."""
-        return [f"{member}#{lane}" for lane in range(self.lanes)]
+        """Return the IDs of the processes of the site with the ID `member`."""
+        return [f"{member}#{rank}" for rank in range(self.site_size)]
 
     def list_absent(self) -> list[str]:
-        """Return the members of which a lane has not yet arrived in this attempt."""
+        """Return the member sites that have a process which has not yet arrived at the current round."""
         return [member for member in self.members if not self.arrivals.keys() >= set(self.list_processes(member))]
 
     @property
     def ready(self) -> list[str]:
-        """The members that hold the state."""
+        """The member sites that hold the training state. A newcomer that is still receiving it is left out."""
         return [member for member in self.members if member != self.receiver]
 
     def _apply(self, event: Event) -> "Job":
@@ -168,12 +185,14 @@ class Job:
                 return self._commit()
         elif kind == "ready" and event["transfer"] == self.transfer:
             self.received = sorted({*self.received, str(event["process"])})
-            if len(self.received) == self.lanes:
+            if len(self.received) == self.site_size:
                 seconds = self.transfer_seconds + float(event["seconds"])
                 return replace(self, receiver="", transfer="", transfer_seconds=seconds)
         elif kind == "claim":
             claimed = _parse_job(event["job"])
-            is_abandoned = self.last and not (self.members or self.is_finished) and self.terms == claimed.terms
+            is_abandoned = (
+                self.last and not (self.members or self.is_finished) and self.settings_hash == claimed.settings_hash
+            )
             expected = len(self.last.weights) if self.last and is_abandoned else self.expected
             return replace(claimed, roster=self.roster, expected=expected)._retry(event)
         elif kind == "drop":
@@ -195,7 +214,7 @@ class Job:
         return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
 
     def _retry(self, event: Event) -> "Job":
-        """Start another attempt, on new connections. Messages of the old one may still be in flight."""
+        """Return the job with a new attempt at the round. It gets new connections, which carry no old messages."""
         return replace(
             self,
             attempt=str(event["id"]),
@@ -241,8 +260,9 @@ def _parse_arrival(values: list[Any]) -> Arrival:
     return Arrival(int(step), int(phase), float(weight))
 
 
-def _parse_job(fields: dict[str, Any]) -> Job:
-    job = Job(**fields)
+def _parse_job(content: dict[str, Any]) -> Job:
+    names = {key: name for name, key in _KEYS.items()}
+    job = Job(**{names.get(key, key): value for key, value in content.items()})
     job.position, job.last = Position(*map(int, job.position)), job.last and Commit(*job.last)
     job.arrivals = {process: _parse_arrival(list(values)) for process, values in job.arrivals.items()}
     return job

@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import PrefixStore
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.membership.group import run_in_background
 from anabranch.comm.membership.job import REGULAR, SITE_NAME, Arrival, Position, get_name
-from anabranch.comm.membership.protocol import Committed, Lane, Proposal, Received, SiteSettings
+from anabranch.comm.membership.protocol import Committed, Proposal, Received, RoundProtocol, SiteSettings
 from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
@@ -29,14 +29,14 @@ from anabranch.utils.status import logger
 T = TypeVar("T")
 Record = dict[str, Any]
 Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
-"""A function that returns the steps and the tensors that a newcomer needs. No round may be in flight afterwards."""
+"""A function that finishes any round in flight, and returns the step count and the tensors that a newcomer needs."""
 
 _CHECK_SECONDS, _GRACE_TIMEOUTS = 0.1, 3
-_SAY_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
+_REPORT_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
 
 
 class Rejoined(Exception):
-    """The site has been admitted to the job, and its strategy must start again from `steps` and `tensors`."""
+    """Raised in a site that has just received the job's state. Its strategy must restart from `steps` and `tensors`."""
 
     def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
         super().__init__(f"This site continues from step {steps:,}.")
@@ -44,21 +44,21 @@ class Rejoined(Exception):
 
 
 class Hooks(NamedTuple):
-    """The calls of a site that cannot train: `save` stores its state, and `check_stop` may raise an error."""
+    """Callbacks for a site that is kept waiting: `save` writes a checkpoint, and `check_stop` raises on a signal."""
 
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
 
 
 class Round:
-    """A round in flight in the background."""
+    """A round of synchronization that runs in a background thread. `future` receives the result of `work`."""
 
     def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
         self.work, self.proposal, self.future = work, proposal, run_in_background(work)
 
 
 def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
-    """Raise a `UsageError` for an invalid name of a site, `min_replicas` or `deadline`. Each may be None."""
+    """Raise a `UsageError` if the site's `name`, `min_replicas` or `deadline` is invalid. None is always valid."""
     if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
         raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
     if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
@@ -68,7 +68,7 @@ def check_site_options(name: object, min_replicas: object, deadline: object) -> 
 
 
 def check_fixed_options(min_replicas: int | None, deadline: float | None) -> None:
-    """Raise a `UsageError` unless these options suit a job with a fixed number of sites."""
+    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all."""
     if min_replicas is None:
         raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
     if deadline is not None:
@@ -76,7 +76,7 @@ def check_fixed_options(min_replicas: int | None, deadline: float | None) -> Non
 
 
 class Membership:
-    """The place of a site in a job.
+    """A site's membership in a job: entering it, running its rounds, and admitting other sites.
 
     Args:
         settings: How this process takes part.
@@ -97,69 +97,75 @@ class Membership:
         reduce: Callable[[Tensor, Op], None],
         record: Callable[[Record], None] | None = None,
     ) -> None:
-        self.settings, self.lane = settings, Lane(settings, position)
+        self.settings, self.protocol = settings, RoundProtocol(settings, position)
         self.name, self.hooks = get_name(settings.site), Hooks()
         self._members, self.has_left, self.waited = [self.name], False, 0.0
         self.log: list[Record] = []
         self._reduce, self._record = reduce, record or self.log.append
-        self._hindered_at: float | None = None
+        self._blocked_since: float | None = None
         self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
         self._has_entered, self._began = False, time.monotonic()
 
     @property
     def members(self) -> list[str]:
-        """The names of the sites in the job, the oldest first. A sharded site learns of changes at its next round."""
-        job = self.lane.board.job
-        is_current = job and self.settings.lanes == 1 and not self.has_left and self.settings.site in job.ready
+        """The names of the sites in the job, the oldest first.
+
+        In a site of several processes, the list changes only at rounds, so that all of them see the same one.
+        """
+        job = self.protocol.client.job
+        is_current = job and self.settings.site_size == 1 and not self.has_left and self.settings.site in job.ready
         return [get_name(member) for member in job.ready] if job and is_current else self._members
 
     def close(self) -> None:
-        """Leave the job. Not collective."""
-        self.lane.close()
+        """Leave the job. This does not wait for the site's other processes."""
+        self.protocol.close()
 
-    def agree(self, *numbers: int) -> list[int]:
-        """Return the maximum of each number over the processes of the site."""
+    def max_over_site(self, *numbers: int) -> list[int]:
+        """Return the maximum of each of the `numbers` over all processes of this site."""
         self._reduce(values := torch.tensor(numbers, dtype=torch.int64, device="cpu"), "max")
         return values.tolist()
 
     def enter(self, export: Export) -> None:
-        """Return once the site is a member of a job that has enough sites. Raise `Rejoined` if it gets a new state."""
-        began, lane = time.monotonic(), self.lane
+        """Wait until this site is a member and the job has enough sites. Meanwhile, admit others with `export`.
+
+        Raises `Rejoined` if this site has received the job's state in place of its own.
+        """
+        began, protocol = time.monotonic(), self.protocol
         while True:
-            job = self._await(lane.find_place)
+            job = self._await(protocol.wait_for_admission)
             if isinstance(job, Received):
                 raise self._accept(job)
             # After all sites have stopped, one that is a little late may hold a newer state than the first.
-            is_early = time.monotonic() - self._began < _GRACE_TIMEOUTS * lane.board.timeout
-            [missing] = self.agree(max(self.settings.min_replicas, job.expected * is_early) - len(job.ready))
+            is_early = time.monotonic() - self._began < _GRACE_TIMEOUTS * protocol.client.timeout
+            [missing] = self.max_over_site(max(self.settings.min_replicas, job.expected * is_early) - len(job.ready))
             self.admit(export)
-            lane.miss_sites(job, max(missing, 0))
+            protocol.report_missing_sites(job, max(missing, 0))
             if missing <= 0:
                 break
-            self._endure(is_hindered=True, may_stop=True, saves=False)
-            lane.check_patience(time.monotonic() - began)
-            lane.board.wait(job, _CHECK_SECONDS)
-        self._hindered_at, self._members = None, list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
+            self._handle_wait(is_blocked=True, may_stop=True, saves=False)
+            protocol.check_timeout(time.monotonic() - began)
+            protocol.client.wait(job, _CHECK_SECONDS)
+        self._blocked_since, self._members = None, list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
         if not self._has_entered:
             self._has_entered = True
-            self._say(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
+            self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
 
     def start_round(self, proposal: Proposal) -> Round:
-        """Start a round in the background. Not collective."""
-        return Round((lambda: None) if self.has_left else partial(self.lane.run_round, proposal), proposal)
+        """Start a round with this process's `proposal` in the background, and return at once."""
+        return Round((lambda: None) if self.has_left else partial(self.protocol.run_round, proposal), proposal)
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Return the result of a round's exchange, and the mean weight of those who took part in it.
+        """Wait for the `pending` round, and return the result of its exchange and the mean weight of its members.
 
         Raises:
             Rejoined: The round continued without this site, which has since been admitted again.
         """
-        before, began = self.lane.position, time.monotonic()
+        before, began = self.protocol.position, time.monotonic()
         outcome = self._await(pending.work, pending.future)
         if isinstance(outcome, Received):
             raise self._accept(outcome)
-        if self.agree(outcome is None) == [1] or outcome is None:
-            if not self.has_left and self.settings.lane == 0:
+        if self.max_over_site(outcome is None) == [1] or outcome is None:
+            if not self.has_left and self.settings.site_rank == 0:
                 notice(
                     f"The other sites did not end their training with {self.name}, so their weights differ from its."
                 )
@@ -167,12 +173,12 @@ class Membership:
             return pending.proposal.exchange(None), pending.proposal.arrival.weight
         job, last = outcome.job, outcome.job.last
         assert last is not None
-        self.lane.position, members = job.position, [get_name(member) for member in last.weights]
+        self.protocol.position, members = job.position, [get_name(member) for member in last.weights]
         dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
         contributors = [get_name(member) for member, weight in last.weights.items() if weight]
         for name in sorted(set(members) - set(self._members)):
-            self._say(f"Site {name} has joined.")
-        for name, reason in dropped.items() if self.settings.lane == 0 else ():
+            self._report(f"Site {name} has joined.")
+        for name, reason in dropped.items() if self.settings.site_rank == 0 else ():
             notice(
                 escape_unprintable(
                     f"The round at step {last.step:,} has no update from the site {name}, because {reason}."
@@ -180,104 +186,116 @@ class Membership:
             )
         self._members = members
         if job.is_finished:
-            self.lane.linger(list(last.weights))
+            self.protocol.wait_for_members_to_finish(list(last.weights))
         elif pending.proposal.length:
             entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": dropped}
             self._log("round", **entry, parent=before.history, waited=round(time.monotonic() - began, 3))
         return outcome.result, sum(last.weights.values()) / len(last.weights)
 
     def admit(self, export: Export) -> None:
-        """Send the state to the sites that wait for it, if this one is the oldest member."""
-        lane, job = self.lane, self.lane.board.job
-        is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(lane.list_waiting(job))
-        if self.has_left or not self._decide(is_wanted)[0]:
+        """If this site is the oldest member, admit the waiting sites and send them the state from `export`."""
+        protocol, job = self.protocol, self.protocol.client.job
+        is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(protocol.list_waiting(job))
+        if self.has_left or not self._broadcast_in_site(is_wanted)[0]:
             return
         began, ended = time.monotonic(), threading.Event()
-        future = run_in_background(partial(lane.serve, *export(), ended))
+        future = run_in_background(partial(protocol.serve_newcomers, *export(), ended))
         try:
-            while not self._decide(future.done())[0]:
+            while not self._broadcast_in_site(future.done())[0]:
                 wait([future], _CHECK_SECONDS)
         finally:
             ended.set()
         for site in future.result():
-            self._say(f"Site {get_name(site)} has joined.")
+            self._report(f"Site {get_name(site)} has joined.")
             self._members = list(dict.fromkeys([*self._members, get_name(site)]))
         self.waited += time.monotonic() - began
 
     @contextmanager
     def connect_fixed(self, export: Export) -> Iterator[Communicator]:
-        """Yield an ordinary communicator of `min_replicas` sites, in the order of their names, which none may leave."""
+        """Wait for `min_replicas` sites, and yield an ordinary communicator of them, ranked by name.
+
+        No site may leave or join afterwards.
+        """
         settings, members = self.settings, list[str]()
         while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
             self.enter(export)
             self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda _: None)))
             members = sorted(self._members)
         self._members, timeout = members, read_join_seconds()
-        key = hashlib.sha256(f"{self.lane.position} {settings.lane}".encode()).hexdigest()
+        key = hashlib.sha256(f"{self.protocol.position} {settings.site_rank}".encode()).hexdigest()
         store = PrefixStore(key, settings.coordinator.connect(timeout))
         comm = TorchCommunicator.connect(
-            Rendezvous(store, members.index(self.name), len(members), self.lane.address, timeout)
+            Rendezvous(store, members.index(self.name), len(members), self.protocol.address, timeout)
         )
         with sharing_errors(TorchSession(comm), load_backend("torch")):
             yield comm
 
-    def _decide(self, *numbers: int) -> list[int]:
-        """Return the numbers of the site's first process."""
-        self._reduce(values := torch.tensor(numbers, device="cpu").long() * (self.settings.lane == 0), "sum")
+    def _broadcast_in_site(self, *numbers: int) -> list[int]:
+        """Return the `numbers` of the site's first process, on all of its processes."""
+        self._reduce(values := torch.tensor(numbers, device="cpu").long() * (self.settings.site_rank == 0), "sum")
         return values.tolist()
 
     def _await(self, work: Callable[[], T], future: Future[T] | None = None) -> T:
-        """Return the result of `work`, which may be running as `future`, once it has one on all processes."""
-        future, began, lane = future or run_in_background(work), time.monotonic(), self.lane
+        """Run `work` in the background, and return its result once all processes of the site have one.
+
+        If `work` is already running, pass its `future`.
+        """
+        future, began, protocol = future or run_in_background(work), time.monotonic(), self.protocol
         while True:
             wait([future], _CHECK_SECONDS)
             if is_done := future.done():
                 future.result()  # An error reaches the other processes as any other does.
-            flags = not is_done, lane.is_outside and not is_done, bool(lane.hindrance) and not is_done
-            is_running, is_outside, is_hindered, may_stop = self.agree(*flags, time.monotonic() - began > _STOP_SECONDS)
+            flags = not is_done, protocol.is_outside and not is_done, bool(protocol.waiting_for) and not is_done
+            is_running, is_outside, is_blocked, may_stop = self.max_over_site(
+                *flags, time.monotonic() - began > _STOP_SECONDS
+            )
             if not is_running:
                 self.waited += time.monotonic() - began
                 return future.result()
             if is_done and is_outside:  # Another process has missed the outcome, so the site must do without it.
                 future = run_in_background(work)
-            self._endure(is_hindered=bool(is_hindered), may_stop=bool(may_stop), saves=self._has_entered)
+            self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)
 
-    def _endure(self, *, is_hindered: bool, may_stop: bool, saves: bool) -> None:
-        """Save once and tell the user if the site cannot continue for a while, and look for a request to stop."""
-        if not is_hindered:
-            self._hindered_at = None
-        elif self._hindered_at is None:
-            self._hindered_at, self._wait_level = time.monotonic(), 0
-        seconds = time.monotonic() - (self._hindered_at or time.monotonic())
-        [level] = self._decide((seconds > _SAY_SECONDS) + (seconds > _WARN_SECONDS))
+    def _handle_wait(self, *, is_blocked: bool, may_stop: bool, saves: bool) -> None:
+        """Handle one interval of a wait for other sites.
+
+        If the site stays blocked, tell the user and save a checkpoint, once for each wait. Also check for a request to
+        stop.
+        """
+        if not is_blocked:
+            self._blocked_since = None
+        elif self._blocked_since is None:
+            self._blocked_since, self._wait_level = time.monotonic(), 0
+        seconds = time.monotonic() - (self._blocked_since or time.monotonic())
+        [level] = self._broadcast_in_site((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
-            self._wait_level, missing = level, self.lane.hindrance or "the other sites"
+            self._wait_level, missing = level, self.protocol.waiting_for or "the other sites"
             if level == 1:
-                self._say(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
+                self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if saves:
                     self.hooks.save()
-            elif self.settings.lane == 0:
+            elif self.settings.site_rank == 0:
                 limit = f"After {read_join_seconds():,.0f} s without progress, this is an error ({JOIN_SECONDS})."
                 notice(escape_unprintable(f"Still waiting for {missing}. {limit}"))
-        if is_hindered or may_stop:
+        if is_blocked or may_stop:
             self.hooks.check_stop()
 
     def _accept(self, received: Received) -> Rejoined:
         job, was_member = received.job, self._has_entered
-        self.lane.position, self._has_entered, self._hindered_at = job.position, True, None
+        self.protocol.position, self._has_entered, self._blocked_since = job.position, True, None
         self._members = [get_name(member) for member in job.ready]
-        donor = get_name(job.members[0])
-        text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {donor}."
-        if was_member and self.settings.lane == 0:
+        sender = get_name(job.members[0])
+        text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {sender}."
+        if was_member and self.settings.site_rank == 0:
             notice(escape_unprintable(f"A round continued without this site. {text}"))
         else:
-            self._say(text)
-        self._log("join", step=received.steps, source=donor, seconds=round(received.seconds, 3))
+            self._report(text)
+        self._log("join", step=received.steps, source=sender, seconds=round(received.seconds, 3))
         return Rejoined(received.steps, received.tensors)
 
     def _describe_departures(self) -> list[str]:
         """Return a sentence for each site that has been dropped since the last round, and has not returned."""
-        if (job := self.lane.board.job) is None:
+        if (job := self.protocol.client.job) is None:
             return []
         present = {self.name, *map(get_name, job.members)}
         reasons = {get_name(member): reason for member, reason in job.dropped.items()}
@@ -286,10 +304,10 @@ class Membership:
     def _describe_others(self) -> str:
         return format_name_list([name for name in self._members if name != self.name]) or "no other site"
 
-    def _say(self, text: str) -> None:
-        if self.settings.lane == 0:
+    def _report(self, text: str) -> None:
+        if self.settings.site_rank == 0:
             logger.info(escape_unprintable(text))
 
     def _log(self, kind: str, **entry: object) -> None:
-        _, number, history = self.lane.position
+        _, number, history = self.protocol.position
         self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})

@@ -1,7 +1,8 @@
-"""One process's part in the protocol of `job.py`. It runs in a background thread, and touches no training state.
+"""The decisions of one process in a job across sites: when to join, exchange, vote, admit a site or drop one.
 
-Every loop here looks at the latest state of the job, and posts what is missing from it. None remembers what it has
-posted, so none needs to know whether the store or a connection was lost meanwhile.
+They run in a background thread, and touch no training state. Every loop here looks at the latest state of the job
+(`job.py`), and posts the events that are missing from it. No loop remembers what it has posted, so none needs to know
+whether the store or a connection was lost meanwhile.
 """
 
 import hashlib
@@ -11,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import torch
@@ -20,18 +21,21 @@ from torch import Tensor
 from anabranch.comm.long_link import LinkMeter, LongLink, read_connections
 from anabranch.comm.membership.group import Connections, receive_state, run_in_background, send_state
 from anabranch.comm.membership.job import REGULAR, Arrival, Job, Position, get_name, get_site, make_token
-from anabranch.comm.membership.store_client import Board, Coordinator
+from anabranch.comm.membership.store_client import Coordinator, StoreClient
 from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.comm.torch.group import LOOPBACK, find_route_address
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.utils.formatting import format_count, format_name_list
 
 T = TypeVar("T")
-Exchange = Callable[[LongLink | None], Any]
-"""A function that computes a round's result over the link to the other members, or alone. It may be called again."""
+RoundFunction = Callable[[LongLink | None], Any]
+"""A function that computes a round's result over the link to the other members, which is None if there are none.
+
+It is called again if the round has to be repeated.
+"""
 
 _FIRST_CONTACT_SECONDS = 120.0
-_VERDICT_SECONDS = 1.0  # After a connection has broken, the heartbeats get this long to show whose fault it is.
+_DIAGNOSIS_SECONDS = 1.0  # After a connection has broken, the heartbeats get this long to show whose fault it is.
 _SLOWEST_PREPARATION = 1e7  # elements per second that are copied and encoded before anything is sent
 _MAX_FAILURES = 2
 _TOLERANCE = 1e-3  # Different processors round differently, so the common weights may drift a little.
@@ -44,46 +48,50 @@ class SiteSettings:
     Attributes:
         coordinator: The job's store.
         site: ID of the site, NAME#TOKEN.
-        terms: Settings that must be equal on all sites, by the name under which an error reports them.
+        shared_settings: Settings that must be equal on all sites, by the name under which an error reports them.
         min_replicas: Number of sites below which the job waits.
         deadline: Seconds that a round waits for a slow site, or None to wait as long as it makes progress.
         is_fixed: Whether the job takes no more than `min_replicas` sites.
-        lane: Number of this process in its site.
-        lanes: Number of processes in the site.
-        founders: IDs of the sites that were started together with this one and hold the same state, including it.
-        address: IP address at which the other sites reach this process. Default: that which leads to the store.
+        site_rank: Rank of this process within its site.
+        site_size: Number of processes in the site.
+        initial_sites: IDs of the sites that were started together with this one and hold the same state, including it.
+        address: IP address at which the other sites reach this process. Default: the one that routes to the store.
     """
 
     coordinator: Coordinator
     site: str
-    terms: Mapping[str, str]
+    shared_settings: Mapping[str, str]
     min_replicas: int = 1
     deadline: float | None = None
     is_fixed: bool = False
-    lane: int = 0
-    lanes: int = 1
-    founders: Sequence[str] = ()
+    site_rank: int = 0
+    site_size: int = 1
+    initial_sites: Sequence[str] = ()
     address: str = ""
 
 
 class Proposal(NamedTuple):
-    """A lane's part in a round. `length` and `sample`, a few of the common weights, must agree among the members."""
+    """One process's contribution to a round: its `arrival`, and the function that will `exchange` its update.
+
+    `length` is the number of elements in the update, and `sample` has a few of the global weights. A site whose values
+    differ from those of the other members is dropped.
+    """
 
     arrival: Arrival
     length: int
     sample: Sequence[float]
-    exchange: Exchange
+    exchange: RoundFunction
 
 
 class Committed(NamedTuple):
-    """The `result` of a round, and the `job` that has committed it."""
+    """The outcome of a successful round: the `result` of the exchange, and the `job` just after the commit."""
 
     job: Job
     result: Any
 
 
 class Received(NamedTuple):
-    """The state of `job` that a member has sent, and the seconds that this took."""
+    """The training state that this site has received on joining `job`, and the `seconds` that the transfer took."""
 
     job: Job
     steps: int
@@ -91,55 +99,61 @@ class Received(NamedTuple):
     seconds: float
 
 
-class _Misfits(Exception):
-    """Some members cannot take part in the exchange. The argument has the reason for each one's number."""
+class _Mismatches(Exception):
+    """Raised when some members cannot take part in an exchange. Its argument maps their numbers to the reasons."""
 
 
 @dataclass
 class _Transfer:
-    """Work over `connections` that began at `since`, and when it was first seen to have failed."""
+    """An exchange or a state transfer that runs in the background, with the times at which it began and failed."""
 
     connections: Connections
     future: Future[Any]
     since: float = field(default_factory=time.monotonic)
     failed_at: float | None = None
 
-    def find_failure(self, patience: float) -> str:
-        """Return why the work has failed or stalled for `patience` seconds, or "". Raise an unexpected error."""
+    def find_failure(self, timeout: float) -> str:
+        """Return why the transfer has failed, or an empty string if it has not.
+
+        It counts as failed if no data has arrived for `timeout` seconds. An error that is not a network error is
+        raised.
+        """
         now = time.monotonic()
         if not self.future.done():
-            return "no data arrived" * (now - max(self.since, self.connections.active_at) > patience)
+            return "no data arrived" * (now - max(self.since, self.connections.active_at) > timeout)
         if not isinstance(error := self.future.exception(), RuntimeError | UsageError):
             self.future.result()
             return ""
         self.failed_at = self.failed_at or now
-        return str(error).splitlines()[0] * (now - self.failed_at > _VERDICT_SECONDS)
+        return str(error).splitlines()[0] * (now - self.failed_at > _DIAGNOSIS_SECONDS)
 
     @property
     def has_result(self) -> bool:
         return self.future.done() and self.future.exception() is None
 
 
-class Lane:
-    """The protocol for one process. Only one of its blocking methods may run at a time.
+class RoundProtocol:
+    """One process's side of the membership protocol. Only one of its blocking methods may run at a time.
 
     Attributes:
         position: The identity of the state that the site holds.
         max_bytes: The largest state that this process accepts.
         is_outside: Whether the site waits to be admitted.
-        hindrance: What the site waits for, if that is not a round in flight, or "".
+        waiting_for: What the site waits for, if that is not a round in flight, or "".
     """
 
     def __init__(self, settings: SiteSettings, position: Position) -> None:
         self.settings, self.position, self.max_bytes = settings, position, 0
-        self.is_outside, self.hindrance, self.meter = False, "", LinkMeter()
-        self._site, self._process = settings.site, f"{settings.site}#{settings.lane}"
+        self.is_outside, self.waiting_for, self.meter = False, "", LinkMeter()
+        self._site, self._process = settings.site, f"{settings.site}#{settings.site_rank}"
         self._limit, self._connections_asked = read_join_seconds(), read_connections() or 0
-        text = json.dumps(dict(settings.terms) | {"the number of processes per site": str(settings.lanes)})
-        self._terms, self._digest = json.loads(text), hashlib.sha256(text.encode()).hexdigest()[:16]
+        text = json.dumps(
+            dict(settings.shared_settings) | {"the number of processes per site": str(settings.site_size)}
+        )
+        self._shared_settings, self._settings_hash = json.loads(text), hashlib.sha256(text.encode()).hexdigest()[:16]
         self.address = settings.address or find_route_address([settings.coordinator.host]) or LOOPBACK
-        self.board = Board(settings.coordinator, self._process, (self._digest, text))
-        self.board.listen(self.address)
+        self.client = StoreClient(settings.coordinator, self._process, (self._settings_hash, text))
+        self.client.listen(self.address)
         self._known: Job | None = None  # the job as it last was with this site as a member
         self._connections: Connections | None = None
         self._transfers: list[_Transfer] = []
@@ -147,48 +161,53 @@ class Lane:
         self._is_closed = False
 
     def close(self) -> None:
-        """Leave the job."""
+        """Leave the job, and close all connections to the other sites."""
         self._is_closed = True
-        self.board.close()
+        self.client.close()
         for transfer in self._transfers:
             transfer.connections.close()
         # A thread that leaves Gloo while the interpreter exits would abort it.
-        wait([transfer.future for transfer in self._transfers], self.board.timeout)
+        wait([transfer.future for transfer in self._transfers], self.client.timeout)
         self._transfers, self._connections = [], None
 
-    def tell(self, **status: object) -> None:
-        """Change what the heartbeat tells the other sites and the coordinator."""
-        self.board.status = self.board.status | status
+    def update_status(self, **status: object) -> None:
+        """Add `status` to the heartbeat that the other sites and the coordinator see."""
+        self.client.status = self.client.status | status
 
-    def linger(self, members: Sequence[str]) -> None:
-        """Wait until the `members` know that the job has finished, because this process may be the store's host."""
-        board, deadline = self.board, time.monotonic() + self.board.timeout
-        self.tell(finished=True)
-        while time.monotonic() < deadline and board.unreachable_seconds < 1 + 3 * board.round_trip and board.job:
-            processes = [process for member in members for process in board.job.list_processes(member)]
-            pulses = [board.pulses[process] for process in processes if process in board.pulses]
-            if all(pulse.status.get("finished") or pulse.has_exited or pulse.silence > 2 for pulse in pulses):
+    def wait_for_members_to_finish(self, members: Sequence[str]) -> None:
+        """Wait until the `members` have seen the end of the job. This process may host the store that they need."""
+        client, deadline = self.client, time.monotonic() + self.client.timeout
+        self.update_status(finished=True)
+        while time.monotonic() < deadline and client.unreachable_seconds < 1 + 3 * client.round_trip and client.job:
+            processes = [process for member in members for process in client.job.list_processes(member)]
+            heartbeats = [client.heartbeats[process] for process in processes if process in client.heartbeats]
+            if all(
+                heartbeat.status.get("finished") or heartbeat.has_exited or heartbeat.silence > 2
+                for heartbeat in heartbeats
+            ):
                 return
             time.sleep(0.02)
 
     def list_waiting(self, job: Job) -> list[str]:
-        """Return the sites that wait to be admitted to `job`."""
-        pulses = self.board.pulses
+        """Return the IDs of the live sites that wait to be admitted to `job`."""
+        heartbeats = self.client.heartbeats
         sites = sorted({get_site(process) for process in job.roster} - set(job.members))
         return [
             site
             for site in sites
             if all(
-                (pulse := pulses.get(process)) and pulse.status.get("waits") == job.terms and pulse.silence < 1
+                (heartbeat := heartbeats.get(process))
+                and heartbeat.status.get("waits") == job.settings_hash
+                and heartbeat.silence < 1
                 for process in job.list_processes(site)
             )
             and not self._explain_failure(job, site)
         ]
 
-    def find_place(self) -> Job | Received:
-        """Return the job once this site is a member, or the state with which it has become one."""
+    def wait_for_admission(self) -> Job | Received:
+        """Wait until this site is a member, and return the job. If a member had to send the state, return that."""
         for job in self._follow():
-            if self._take_place(job) == "member":
+            if self._request_membership(job) == "member":
                 self._drop_failed(job)
                 return job
             if job.receiver == self._site and (received := self._receive(job)):
@@ -196,10 +215,10 @@ class Lane:
         raise AssertionError
 
     def run_round(self, proposal: Proposal) -> Committed | Received | None:
-        """Take part in a round until it is committed.
+        """Take part in one round: arrive, exchange the update, vote, and wait for the commit.
 
-        If it continues without this site, return the state with which the site has been admitted again, or None if the
-        site's training is ending.
+        If the others drop this site, wait until it is admitted again, and return the state that it has received. Return
+        None instead if the site's training is ending.
         """
         attempt, transfer, voted = None, None, None
         arrived, since = set[str](), time.monotonic()
@@ -212,7 +231,7 @@ class Lane:
             if self._connections and self._connections.name != job.group:
                 self._connections.close()
                 self._connections = None
-            if (place := self._take_place(job, is_ending=proposal.arrival.phase != REGULAR)) != "member":
+            if (place := self._request_membership(job, is_ending=proposal.arrival.phase != REGULAR)) != "member":
                 if place == "outside" and proposal.arrival.phase != REGULAR:
                     return None
                 if job.receiver == self._site and (received := self._receive(job)):
@@ -235,25 +254,28 @@ class Lane:
                 self._supervise_exchange(job, transfer, proposal.length)
         raise AssertionError
 
-    def serve(self, steps: int, tensors: Mapping[str, Tensor], ended: threading.Event) -> list[str]:
-        """Send the state to the sites that lane 0 admits, and return those. The other lanes send until `ended`."""
+    def serve_newcomers(self, steps: int, tensors: Mapping[str, Tensor], ended: threading.Event) -> list[str]:
+        """Admit waiting sites one by one, send them the state (`steps` and `tensors`), and return their IDs.
+
+        Only the site's first process admits. The other processes send their shards, until `ended` is set.
+        """
         transfer, tried, admitted = None, list[str](), list[str]()
         for job in self._follow():
             if transfer and transfer.connections.name != job.transfer:
                 transfer.connections.close()
                 transfer, admitted = None, [site for site in tried if site in job.ready]
-            is_donor = job.members[:1] == [self._site] and job.position == self.position
-            if is_donor and job.receiver:
+            is_sender = job.members[:1] == [self._site] and job.position == self.position
+            if is_sender and job.receiver:
                 if transfer is None:
                     tried.append(job.receiver)
                     transfer = self._start(self._connect_pair(job, 0), lambda link: send_state(link, steps, tensors))
-                if not self._drop_failed(job) and transfer.find_failure(2 * self.board.timeout):
+                if not self._drop_failed(job) and transfer.find_failure(2 * self.client.timeout):
                     self._post(job, "drop", sites={job.receiver: "its transfer failed"})
-            elif self.settings.lane == 0:
+            elif self.settings.site_rank == 0:
                 waiting = [site for site in self.list_waiting(job) if site not in tried]
-                if not (is_donor and waiting and len(job.members) < self._max_members) or self.hindrance:
+                if not (is_sender and waiting and len(job.members) < self._max_members) or self.waiting_for:
                     return admitted
-                status = self.board.pulses[job.list_processes(waiting[0])[0]].status
+                status = self.client.heartbeats[job.list_processes(waiting[0])[0]].status
                 link = {name: status.get(name, 0) for name in ("round_trip", "connections")}
                 self._post(job, "admit", site=waiting[0], limit=self._max_members, **link)
             if ended.is_set():
@@ -268,77 +290,80 @@ class Lane:
 
     @property
     def _link(self) -> dict[str, float]:
-        return {"round_trip": self.board.round_trip, "connections": self._connections_asked}
+        return {"round_trip": self.client.round_trip, "connections": self._connections_asked}
 
     def _follow(self) -> Iterator[Job]:
-        """Yield the job whenever it changes, and often in between, until nothing has made progress for too long."""
-        board, job, progress = self.board, None, None
-        board.is_busy, self._progress_at, self.hindrance = True, time.monotonic(), ""
-        board.refresh()
+        """Yield the job whenever it changes, and at short intervals. Raise an error if it stalls for too long."""
+        client, job, progress = self.client, None, None
+        client.is_busy, self._progress_at, self.waiting_for = True, time.monotonic(), ""
+        client.refresh()
         try:
             while not self._is_closed:
-                job = board.wait(job)
-                if job is None or board.unreachable_seconds > 2 + 3 * min(board.round_trip, 1):
-                    self.hindrance = f"the coordinator at {board.coordinator}"
-                elif self.hindrance.startswith("the coordinator"):
-                    self.hindrance = ""
+                job = client.wait(job)
+                if job is None or client.unreachable_seconds > 2 + 3 * min(client.round_trip, 1):
+                    self.waiting_for = f"the coordinator at {client.coordinator}"
+                elif self.waiting_for.startswith("the coordinator"):
+                    self.waiting_for = ""
                 if job is not None:
-                    steps = [board.pulses[p].status.get("step") for p in job.roster if p in board.pulses]
+                    steps = [client.heartbeats[p].status.get("step") for p in job.roster if p in client.heartbeats]
                     if progress != (
                         progress := (job.position, steps, [t.connections.active_at for t in self._transfers])
                     ):
                         self._progress_at = time.monotonic()
                     yield job
-                self.check_patience(time.monotonic() - self._progress_at)
+                self.check_timeout(time.monotonic() - self._progress_at)
         finally:
-            board.is_busy = False
+            client.is_busy = False
         raise CommunicationError("This site has left the job.")
 
-    def check_patience(self, seconds: float) -> None:
-        """Raise an error if a wait of `seconds` without any progress is too long."""
-        if self.board.job is None and seconds > min(self._limit, _FIRST_CONTACT_SECONDS):
+    def check_timeout(self, seconds: float) -> None:
+        """Raise an error if `seconds` without progress exceed the time that a site may wait."""
+        if self.client.job is None and seconds > min(self._limit, _FIRST_CONTACT_SECONDS):
             raise UsageError(
-                f"The coordinator at {self.board.coordinator} has not answered for {seconds:.0f} s. Start it with "
+                f"The coordinator at {self.client.coordinator} has not answered for {seconds:.0f} s. Start it with "
                 "`anabranch coordinator --listen ADDRESS`, and check that this machine can reach that address."
             )
         if seconds > self._limit:
             raise CommunicationError(
-                f"Waited {seconds:.0f} s for {self.hindrance or 'the other sites'}. Start what is missing and resume "
+                f"Waited {seconds:.0f} s for {self.waiting_for or 'the other sites'}. Start what is missing and resume "
                 f"this site, or set {JOIN_SECONDS} to wait longer."
             )
 
     def _post(self, job: Job, kind: str, /, **content: object) -> None:
-        self.board.post({"kind": kind, "attempt": job.attempt, "id": make_token(), **content})
+        self.client.post({"kind": kind, "attempt": job.attempt, "id": make_token(), **content})
 
-    def _take_place(self, job: Job, *, is_ending: bool = False) -> Literal["member", "pending", "outside"]:
-        """Return where this site stands, and post what would make it a member."""
-        place = self._choose_place(job, is_ending=is_ending)
+    def _request_membership(self, job: Job, *, is_ending: bool = False) -> Literal["member", "pending", "outside"]:
+        """Post the event that would make this site a member of `job`, and return its current status.
+
+        It is "pending" while such an event is in flight, and "outside" if a member has to admit it and send the state.
+        """
+        place = self._choose_request(job, is_ending=is_ending)
         if place == "outside":
-            self.hindrance = "the end of the current round, at which this site is admitted"
+            self.waiting_for = "the end of the current round, at which this site is admitted"
         elif self.is_outside:
-            self.hindrance = ""
-        self.is_outside, waits = place == "outside", self._digest if place == "outside" and not is_ending else ""
-        if waits != self.board.status.get("waits"):
-            self.tell(waits=waits, **self._link)
+            self.waiting_for = ""
+        self.is_outside, waits = place == "outside", self._settings_hash if place == "outside" and not is_ending else ""
+        if waits != self.client.status.get("waits"):
+            self.update_status(waits=waits, **self._link)
         self._has_seen_job |= bool(job.members)
         return place
 
-    def _choose_place(self, job: Job, *, is_ending: bool) -> Literal["member", "pending", "outside"]:
+    def _choose_request(self, job: Job, *, is_ending: bool) -> Literal["member", "pending", "outside"]:
         position, is_member = self.position, self._site in job.members
         is_same_job, is_current = position.origin == job.position.origin, job.position == position
         if job.receiver == self._site:
             return "outside"
-        if is_member and is_current and job.terms == self._digest:
+        if is_member and is_current and job.settings_hash == self._settings_hash:
             self._known = job
             return "member"
         if job.last and self._has_missed_end(job):
             if is_ending:
                 return "outside"
             raise CommunicationError(
-                f"The job at {self.board.coordinator} has finished at step {job.last.step:,} without this site. Take "
+                f"The job at {self.client.coordinator} has finished at step {job.last.step:,} without this site. Take "
                 "the model from a site that finished it. To train again, restart the coordinator."
             )
-        may_replace = job.position.round == 0 or (is_same_job and job.terms == self._digest)
+        may_replace = job.position.round == 0 or (is_same_job and job.settings_hash == self._settings_hash)
         may_replace &= not (job.last and len(job.members) >= self._max_members)
         if not job.members or (position.round > job.position.round and may_replace):
             self._claim(job)
@@ -353,65 +378,77 @@ class Lane:
         return "pending"
 
     def _has_missed_end(self, job: Job) -> bool:
-        """Return whether `job` has finished without this site, which was meant to be part of it."""
+        """Return whether this site belonged to `job`, but the other sites have finished it without this one."""
         if not (job.is_finished and job.last and self.position.round < job.position.round):
             return False
         if self._has_seen_job or self.position.origin == job.position.origin:
             return True
         # Without a saved state, only its settings show a site's job. One that was there at the end wants a new run.
         was_there = get_name(self._site) in map(get_name, job.last.weights)
-        return self.position.round == 0 and job.terms == self._digest and not was_there
+        return self.position.round == 0 and job.settings_hash == self._settings_hash and not was_there
 
     def _claim(self, job: Job) -> None:
+        """Ask to replace `job` by one that starts from this site's state."""
         known = self._known if self._known and self._known.position == self.position else None
-        members = [*(known.ready if known else self.settings.founders), self._site]
-        members += job.ready * (job.terms == self._digest)  # Each of them finds out whether it has this state.
+        members = [*(known.ready if known else self.settings.initial_sites), self._site]
+        members += job.ready * (
+            job.settings_hash == self._settings_hash
+        )  # Each of them finds out whether it has this state.
         claimed = replace(
             Job(round_trip=known.round_trip, connections=known.connections, last=known.last) if known else Job(),
-            terms=self._digest,
+            settings_hash=self._settings_hash,
             position=self.position,
             members=list(dict.fromkeys(members)),
-            lanes=self.settings.lanes,
+            site_size=self.settings.site_size,
         )
-        self._post(job, "claim", job=asdict(claimed), **self._link)
+        self._post(job, "claim", job=claimed.to_json(), **self._link)
 
     def _may_join(self, job: Job) -> bool:
-        """Return whether this site fits `job`. If not, raise an error once it is clear that the job is alive."""
+        """Return whether this site may join `job`. If it may not, raise an error once the members prove to be alive."""
         same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         witnesses, problem = job.members, None
-        if job.terms != self._digest:
-            problem = self._describe_difference(self.board.get_terms(job.terms))
+        if job.settings_hash != self._settings_hash:
+            problem = self._describe_difference(self.client.get_shared_settings(job.settings_hash))
         elif self.position.origin != job.position.origin and self.position.round and job.position.round:
             problem = "it holds the state of another job. Use another coordinator, or start this site without resuming"
         elif same_name:
             witnesses, problem = same_name, "a running site has the same name. Give each site a name of its own"
         elif len(job.members) >= self._max_members:
             problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more"
-        pulses = [self.board.pulses.get(job.list_processes(member)[0]) for member in witnesses]
-        if problem and all(pulse and pulse.beats > 2 and not pulse.silence for pulse in pulses):
-            raise UsageError(f"The site {get_name(self._site)} cannot join {self.board.coordinator}: {problem}.")
+        heartbeats = [self.client.heartbeats.get(job.list_processes(member)[0]) for member in witnesses]
+        if problem and all(heartbeat and heartbeat.beats > 2 and not heartbeat.silence for heartbeat in heartbeats):
+            raise UsageError(f"The site {get_name(self._site)} cannot join {self.client.coordinator}: {problem}.")
         return problem is None
 
     def _describe_difference(self, text: str | None) -> str:
         try:
-            terms = dict(json.loads(text or ""))
+            job_settings = dict(json.loads(text or ""))
         except (ValueError, TypeError, RecursionError):
             return "" if text is None else "the job's settings cannot be read. Use the same version of Anabranch"
-        names = [name for name in terms | self._terms if terms.get(name) != self._terms.get(name)]
-        parts = [f"{n} is {self._terms.get(n, 'unset')} here, but {terms.get(n, 'unset')} in the job" for n in names]
+        names = [
+            name
+            for name in job_settings | self._shared_settings
+            if job_settings.get(name) != self._shared_settings.get(name)
+        ]
+        parts = [
+            f"{n} is {self._shared_settings.get(n, 'unset')} here, but {job_settings.get(n, 'unset')} in the job"
+            for n in names
+        ]
         more = f" ({len(parts) - 3} more differences)" * (len(parts) > 3)
         return f"{'; '.join(parts[:3])}{more}. Give all sites the same model, strategy and options"
 
     def _explain_failure(self, job: Job, site: str) -> str:
-        return next(filter(None, map(self.board.explain_failure, job.list_processes(site))), "")
+        return next(filter(None, map(self.client.explain_failure, job.list_processes(site))), "")
 
     def _drop_failed(self, job: Job) -> bool:
+        """Drop the members that have exited or whose heartbeats have stopped, and return whether there are any."""
         others = (member for member in job.members if member != self._site)
         if failed := {member: reason for member in others if (reason := self._explain_failure(job, member))}:
             self._post(job, "drop", sites=failed)
         return bool(failed)
 
     def _drop_slow(self, job: Job, arrived: set[str], since: float) -> bool:
+        """Drop the members that have not `arrived` by the round's deadline, and return whether there are any."""
         now, deadline = time.monotonic(), self.settings.deadline
         is_late = deadline is not None and now - since > deadline + job.transfer_seconds
         slow = [member for member in job.members if member not in arrived]
@@ -423,50 +460,55 @@ class Lane:
         return True
 
     def _has_enough_sites(self, job: Job) -> bool:
-        """Return whether a round may go ahead. A site that waits counts, because it is admitted right after."""
+        """Return whether the job has `min_replicas` sites. Waiting sites count, since they join after this round."""
         if (missing := self.settings.min_replicas - len(job.members) - len(self.list_waiting(job))) > 0:
-            self.miss_sites(job, missing)
-        elif self.board.status.get("missing"):
-            self.miss_sites(job, 0)
+            self.report_missing_sites(job, missing)
+        elif self.client.status.get("missing"):
+            self.report_missing_sites(job, 0)
         return missing <= 0
 
-    def miss_sites(self, job: Job, missing: int) -> None:
-        """Tell the user and the coordinator how many more sites `job` needs."""
+    def report_missing_sites(self, job: Job, missing: int) -> None:
+        """Tell the user and the coordinator that `job` needs `missing` more sites before training can continue."""
         names = format_name_list([get_name(member) for member in job.ready])
-        self.hindrance = f"{format_count(missing, 'more site')} besides {names}" if missing else ""
-        if missing != self.board.status.get("missing"):
-            self.tell(missing=missing)
+        self.waiting_for = f"{format_count(missing, 'more site')} besides {names}" if missing else ""
+        if missing != self.client.status.get("missing"):
+            self.update_status(missing=missing)
 
     def _start(self, connections: Connections, work: Callable[[LongLink], T]) -> _Transfer:
         future = run_in_background(lambda: work(connections.open(self.meter)))
         return self._watch(_Transfer(connections, future))
 
     def _watch(self, transfer: _Transfer) -> _Transfer:
-        transfer.future.add_done_callback(lambda _: self.board.nudge())
+        transfer.future.add_done_callback(lambda _: self.client.wake_waiters())
         self._transfers = [*(each for each in self._transfers if not each.future.done()), transfer]
         return transfer
 
     def _connect_pair(self, job: Job, rank: int) -> Connections:
-        return Connections(self.board, job, job.transfer, self.settings.lane, rank, 2, self.address)
+        return Connections(self.client, job, job.transfer, self.settings.site_rank, rank, 2, self.address)
 
     def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
         if self._connections is None:
             rank, size = job.members.index(self._site), len(job.members)
-            self._connections = Connections(self.board, job, job.group, self.settings.lane, rank, size, self.address)
+            self._connections = Connections(
+                self.client, job, job.group, self.settings.site_rank, rank, size, self.address
+            )
         if len(job.members) == 1:
             return self._watch(_Transfer(self._connections, run_in_background(lambda: proposal.exchange(None))))
 
         def exchange(link: LongLink) -> Any:
             header = [proposal.arrival.step, -proposal.arrival.phase, proposal.length, *proposal.sample]
-            if misfits := _find_misfits(link.gather_small(torch.tensor(header, dtype=torch.float64, device="cpu"))):
-                raise _Misfits(misfits)
+            if mismatches := _find_mismatches(
+                link.gather_small(torch.tensor(header, dtype=torch.float64, device="cpu"))
+            ):
+                raise _Mismatches(mismatches)
             return proposal.exchange(link)
 
         return self._start(self._connections, exchange)
 
     def _supervise_exchange(self, job: Job, transfer: _Transfer, length: int) -> None:
+        """Repeat the round if its exchange has failed. Drop a site that does not match, or that cannot connect."""
         error = transfer.future.exception() if transfer.future.done() else None
-        if isinstance(error, _Misfits):
+        if isinstance(error, _Mismatches):
             self._post(job, "drop", sites={job.members[rank]: reason for rank, reason in error.args[0].items()})
             return
         if error and len(job.members) == 1:
@@ -474,17 +516,17 @@ class Lane:
         if job.list_absent():
             transfer.since = time.monotonic()
         # A silent site is found first, so what is left is a link that fails between two sites.
-        patience = self.board.timeout * (1.5 + job.failures) + length / _SLOWEST_PREPARATION
-        if len(job.members) > 1 and transfer.find_failure(patience):
+        timeout = self.client.timeout * (1.5 + job.failures) + length / _SLOWEST_PREPARATION
+        if len(job.members) > 1 and transfer.find_failure(timeout):
             is_hopeless = job.failures >= _MAX_FAILURES
             self._post(job, "drop", sites={job.members[-1]: "the sites could not connect"} if is_hopeless else {})
 
     def _receive(self, admitted: Job) -> Received | None:
-        """Receive the state as the job's newcomer, or return None if that fails."""
+        """Receive the training state from the oldest member, and return it. Return None if the transfer fails."""
         began, connections = time.monotonic(), self._connect_pair(admitted, 1)
         transfer, problem = self._start(connections, lambda link: receive_state(link, self.max_bytes)), ""
-        self.tell(waits="")
-        self.is_outside, self.hindrance = False, ""
+        self.update_status(waits="")
+        self.is_outside, self.waiting_for = False, ""
         try:
             for job in self._follow():
                 if job.transfer != admitted.transfer:
@@ -492,11 +534,11 @@ class Lane:
                 if transfer.has_result:
                     seconds = time.monotonic() - began
                     self._post(job, "ready", transfer=job.transfer, process=self._process, seconds=seconds)
-                elif not self._drop_failed(job) and (problem := transfer.find_failure(1.5 * self.board.timeout)):
+                elif not self._drop_failed(job) and (problem := transfer.find_failure(1.5 * self.client.timeout)):
                     self._post(job, "drop", sites={self._site: "its transfer failed"})
         finally:
             connections.close()
-            self.board.is_busy = True
+            self.client.is_busy = True
         if transfer.has_result and self._site in job.ready and job.position == admitted.position:
             self._known, self._failed_receives = job, 0
             steps, tensors = transfer.future.result()
@@ -511,8 +553,12 @@ class Lane:
         return None
 
 
-def _find_misfits(headers: Tensor) -> dict[int, str]:
-    """Return why members cannot take part, by number, from each one's row of step, -phase, length and sample."""
+def _find_mismatches(headers: Tensor) -> dict[int, str]:
+    """Return the reason for each member that cannot take part in an exchange, by its number.
+
+    `headers` has a row for each member: its step, its negated phase, its update's length, and a sample of its global
+    weights.
+    """
     keys = [tuple(row) for row in headers[:, :2].tolist()]
     leading = headers[keys.index(max(keys))]  # the oldest of those who train on for longest
     scale, reasons = _TOLERANCE * float(leading[3:].abs().max()), {}
@@ -522,3 +568,6 @@ def _find_misfits(headers: Tensor) -> dict[int, str]:
         elif ((row[3:] - leading[3:]).abs() > scale).any():
             reasons[rank] = "its common weights differ"
     return reasons
+
+
+Lane = RoundProtocol  # deprecated

@@ -1,7 +1,7 @@
 """A process's connection to the store of a job: the log of events, and the heartbeats of all processes.
 
 A call of torch's store can block for as long as a link is down. So only background threads call it, each with a client
-of its own, and they are replaced when they are stuck. Everybody else reads what those threads have last seen.
+of its own, and they are replaced when they are stuck. All other code reads what those threads have last seen.
 """
 
 import json
@@ -35,7 +35,7 @@ _MAX_LINES = 8  # A longer log is replaced by its result.
 
 
 def read_heartbeat_seconds() -> float:
-    """Return the seconds after which a silent site counts as failed."""
+    """Return the seconds without a heartbeat after which a site counts as failed, from the environment."""
     text = os.environ.get(HEARTBEAT_SECONDS, "").strip()
     with suppress(ValueError):
         if 1 <= (seconds := float(text or _DEFAULT_HEARTBEAT_SECONDS)) < float("inf"):
@@ -45,7 +45,7 @@ def read_heartbeat_seconds() -> float:
 
 @dataclass(frozen=True)
 class Coordinator:
-    """The way to a store. With a `host`, it is a `TCPStore`, and otherwise `store` is some other kind."""
+    """The location of a job's key-value store: the `host` and `port` of a `TCPStore`, or any other torch `store`."""
 
     host: str = ""
     port: int = 0
@@ -71,7 +71,7 @@ class Coordinator:
         return f"{self.host}:{self.port}" if self.host else type(self.store).__name__
 
     def connect(self, timeout: float) -> Store:
-        """Return a new client, or raise `OSError` or `RuntimeError`."""
+        """Return a new client of the store. Raise `OSError` or `RuntimeError` if it cannot be reached."""
         if self.host:  # torch would print a long warning for each failed try.
             socket.create_connection((self.host, self.port), timeout).close()
         if self.store is None or isinstance(self.store, TCPStore):
@@ -80,7 +80,7 @@ class Coordinator:
 
 
 @dataclass
-class Pulse:
+class Heartbeat:
     """Another process's heartbeat, as this process has seen it.
 
     Attributes:
@@ -98,25 +98,30 @@ class Pulse:
     is_watched: bool = False
 
 
-class Board:
-    """The view of `process` on the job at `coordinator`. Without a `process`, it only watches.
+class StoreClient:
+    """A process's view of the job at `coordinator`, which background threads keep up to date.
+
+    `process` is the ID under which it sends heartbeats. Without one, it only watches the job. `shared_settings` are the
+    hash and the JSON text of the settings that this site requires of the others.
 
     Attributes:
         job: The job as last read, or None before the first answer. Treat it as immutable.
-        pulses: The heartbeats by process.
+        heartbeats: The heartbeats by process.
         status: What this process's heartbeat tells the others.
         round_trip: Shortest time in which the store has answered, in seconds.
-        is_busy: Whether somebody waits for news, so that the log is read often.
+        is_busy: Whether a thread waits for the job to change, so that the log is read often.
         timeout: Seconds after which a silent process counts as failed.
     """
 
-    def __init__(self, coordinator: Coordinator, process: str = "", terms: tuple[str, str] | None = None) -> None:
+    def __init__(
+        self, coordinator: Coordinator, process: str = "", shared_settings: tuple[str, str] | None = None
+    ) -> None:
         self.coordinator, self.timeout = coordinator, read_heartbeat_seconds()
         self.job: Job | None = None
-        self.pulses: dict[str, Pulse] = {}
+        self.heartbeats: dict[str, Heartbeat] = {}
         self.status: dict[str, Any] = {}
         self.round_trip, self.is_busy = float("inf"), False
-        self._process, self._own_terms, self._terms = process, terms, dict[str, str]()
+        self._process, self._own_settings, self._job_settings = process, shared_settings, dict[str, str]()
         self._changed, self._wake = threading.Condition(), threading.Event()
         self._outbox, self._posted = SimpleQueue[bytes](), dict[bytes, float]()
         self._listener: socket.socket | None = None
@@ -125,13 +130,16 @@ class Board:
         self._start(self._supervise)
 
     def listen(self, address: str) -> None:
-        """Open a port that carries no data. The system closes it with this process, which others notice at once."""
+        """Open a TCP port at `address` that carries no data, so that other sites can detect this process's exit.
+
+        They keep a connection to the port, which the operating system closes when the process ends.
+        """
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
         self.status = self.status | {"address": self._listener.getsockname()[:2]}
 
     def close(self) -> None:
-        """Stop the heartbeat. The other sites then continue without this one."""
+        """Stop sending heartbeats and reading the store. The other sites then continue without this one."""
         self._closed.set()
         self._wake.set()
         if self._listener:
@@ -146,7 +154,10 @@ class Board:
         return time.monotonic() - self._answered_at
 
     def post(self, event: Event) -> None:
-        """Append `event` to the log, unless that was just done. It may get lost, so repeat it until it has effect."""
+        """Queue `event` for the job's log, unless the same event was queued within the last two seconds.
+
+        An event can be lost with a connection, so callers post it again until the job shows its effect.
+        """
         now, key = time.monotonic(), encode({name: x for name, x in event.items() if name not in _INCIDENTAL})
         with self._changed:
             self._posted = {line: at for line, at in self._posted.items() if now - at < _REPOST_SECONDS}
@@ -155,29 +166,35 @@ class Board:
                 self._outbox.put(encode(event))
 
     def wait(self, known: Job | None, seconds: float = 0.05) -> Job | None:
-        """Return the job as soon as it is another than `known`, after `nudge`, or after `seconds`."""
+        """Wait until the job differs from `known`, and return it. `wake_waiters` or `seconds` end the wait early."""
         with self._changed:
             if self.job is known:
                 self._changed.wait(seconds)
             return self.job
 
-    def nudge(self) -> None:
-        """End all calls of `wait`."""
+    def wake_waiters(self) -> None:
+        """Wake all threads that are blocked in `StoreClient.wait`."""
         with self._changed:
             self._changed.notify_all()
 
     def refresh(self) -> None:
-        """Have the log read again now."""
+        """Make the background thread read the job's log now, instead of after its usual pause."""
         self._wake.set()
 
-    def get_terms(self, digest: str) -> str | None:
-        """Return the text of the job's terms, or None if it has not been read yet."""
-        return self._terms.get(digest)
+    def get_shared_settings(self, digest: str) -> str | None:
+        """Return the JSON text of the shared settings with the hash `digest`, or None if it has not been read yet."""
+        return self._job_settings.get(digest)
 
     def explain_failure(self, process: str) -> str:
-        """Return why `process` counts as failed, or ""."""
-        pulse = self.pulses.get(process, Pulse())
-        return "its process exited" if pulse.has_exited else "it fell silent" if pulse.silence > self.timeout else ""
+        """Return the reason why `process` counts as failed, or an empty string if it is alive."""
+        heartbeat = self.heartbeats.get(process, Heartbeat())
+        return (
+            "its process exited"
+            if heartbeat.has_exited
+            else "it fell silent"
+            if heartbeat.silence > self.timeout
+            else ""
+        )
 
     def _start(self, target: Callable[..., None], *arguments: object) -> None:
         thread = threading.Thread(target=target, args=arguments, daemon=True, name="anabranch store")
@@ -187,7 +204,7 @@ class Board:
     def _supervise(self) -> None:
         while not self._closed.is_set():
             self._generation += 1
-            for loop in (self._read_log, self._read_pulses, *[self._write] * bool(self._process)):
+            for loop in (self._read_log, self._read_heartbeats, *[self._write] * bool(self._process)):
                 self._start(self._keep_connected, loop, self._generation)
             began = time.monotonic()
             while not self._closed.wait(_IDLE_SECONDS):
@@ -205,9 +222,9 @@ class Board:
                 self._closed.wait(2 * _BEAT_SECONDS)
 
     def _write(self, store: Store, is_current: Callable[[], bool]) -> None:
-        """Send heartbeats and events. A `TCPStore` does not answer these calls, so they take no round trip."""
-        if self._own_terms:
-            store.set(f"terms {self._own_terms[0]}", self._own_terms[1])
+        """Keep writing heartbeats and queued events to `store`. A `TCPStore` does not answer, so this never waits."""
+        if self._own_settings:
+            store.set(f"terms {self._own_settings[0]}", self._own_settings[1])
         beat_at, status = 0.0, None
         while is_current():
             if (now := time.monotonic()) - beat_at >= _BEAT_SECONDS or status is not self.status:
@@ -239,13 +256,19 @@ class Board:
             is_woken = self._wake.wait(pause if self.is_busy else _IDLE_SECONDS)
             pause = _FIRST_POLL_SECONDS if is_woken else min(1.5 * pause, _LAST_POLL_SECONDS)
 
-    def _read_pulses(self, store: Store, is_current: Callable[[], bool]) -> None:
+    def _read_heartbeats(self, store: Store, is_current: Callable[[], bool]) -> None:
         present, read_at = set[str](), time.monotonic()
         while is_current() and not self._closed.wait(_BEAT_SECONDS):
             if (job := self.job) is None:
                 continue
-            if job.terms and job.terms not in self._terms and store.check([f"terms {job.terms}"]):
-                self._terms = {job.terms: store.get(f"terms {job.terms}").decode(errors="replace")}
+            if (
+                job.settings_hash
+                and job.settings_hash not in self._job_settings
+                and store.check([f"terms {job.settings_hash}"])
+            ):
+                self._job_settings = {
+                    job.settings_hash: store.get(f"terms {job.settings_hash}").decode(errors="replace")
+                }
             watched = {*job.roster, *(process for member in job.members for process in job.list_processes(member))}
             present = {each for each in watched if each in present or store.check([f"pulse {each}"])}
             names = sorted(present)
@@ -254,53 +277,62 @@ class Board:
             )
             # A pause of this process or of the store says nothing about the others.
             elapsed, read_at = min(time.monotonic() - read_at, 0.5 + 3 * self.round_trip), time.monotonic()
-            self.pulses = {each: self._update_pulse(each, values.get(each), elapsed) for each in watched}
+            self.heartbeats = {each: self._update_heartbeat(each, values.get(each), elapsed) for each in watched}
             self._watch_ports()
             for process in job.roster if self._process else ():
                 if self.explain_failure(process) and get_site(process) not in job.members:
                     self.post({"kind": "forget", "process": process})
 
-    def _update_pulse(self, process: str, value: bytes | None, elapsed: float) -> Pulse:
-        pulse = self.pulses.get(process, Pulse())
-        status = pulse.status
+    def _update_heartbeat(self, process: str, value: bytes | None, elapsed: float) -> Heartbeat:
+        heartbeat = self.heartbeats.get(process, Heartbeat())
+        status = heartbeat.status
         with suppress(ValueError, TypeError, RecursionError):
             status = status if value is None else dict(json.loads(value))
-        if status == pulse.status:
-            pulse.silence += elapsed
+        if status == heartbeat.status:
+            heartbeat.silence += elapsed
         else:
-            pulse.status, pulse.beats, pulse.silence = status, pulse.beats + 1, 0.0
-        return pulse
+            heartbeat.status, heartbeat.beats, heartbeat.silence = status, heartbeat.beats + 1, 0.0
+        return heartbeat
 
     def _watch_ports(self) -> None:
-        lane = self._process.rpartition("#")[2]
-        for process, pulse in self.pulses.items():
-            if process != self._process and process.endswith(f"#{lane}") and pulse.status and not pulse.is_watched:
-                pulse.is_watched = True
-                threading.Thread(target=self._watch_port, args=(process, pulse), daemon=True).start()
+        site_rank = self._process.rpartition("#")[2]
+        for process, heartbeat in self.heartbeats.items():
+            if (
+                process != self._process
+                and process.endswith(f"#{site_rank}")
+                and heartbeat.status
+                and not heartbeat.is_watched
+            ):
+                heartbeat.is_watched = True
+                threading.Thread(target=self._watch_port, args=(process, heartbeat), daemon=True).start()
 
-    def _watch_port(self, process: str, pulse: Pulse) -> None:
+    def _watch_port(self, process: str, heartbeat: Heartbeat) -> None:
         """Hold a connection to the port of a process, to learn at once when it exits.
 
         A process that is frozen or cut off keeps its port, and only its silence tells.
         """
         has_answered = False
-        while not self._closed.is_set() and self.pulses.get(process) is pulse:
+        while not self._closed.is_set() and self.heartbeats.get(process) is heartbeat:
             try:
-                host, port = pulse.status["address"]
+                host, port = heartbeat.status["address"]
                 with socket.create_connection((str(host), int(port)), 1.0) as connection:
                     has_answered = True
                     connection.settimeout(_BEAT_SECONDS)
-                    while not self._closed.is_set() and process in self.pulses:
+                    while not self._closed.is_set() and process in self.heartbeats:
                         with suppress(TimeoutError):
                             if not connection.recv(1):
                                 break
             except ConnectionResetError:
                 continue
             except ConnectionRefusedError:
-                pulse.has_exited = has_answered or pulse.silence > _REFUSED_SECONDS
-                self.nudge()
+                heartbeat.has_exited = has_answered or heartbeat.silence > _REFUSED_SECONDS
+                self.wake_waiters()
                 if has_answered:
                     return
             except (OSError, KeyError, TypeError, ValueError, OverflowError):
                 pass
             self._closed.wait(_PROBE_SECONDS)
+
+
+Board = StoreClient  # deprecated
+Pulse = Heartbeat  # deprecated

@@ -25,32 +25,32 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.connection import find_timeout
-from anabranch.integrations.spread.shard_group import Site
+from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.sync.elastic_group import Sites, list_buffers
+from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
 
 
 @dataclass(frozen=True)
-class _Lanes:
-    """The processes of a site: this one's number, their count, and a function that reduces a tensor over them."""
+class _SiteProcesses:
+    """The processes of a site: this one's `rank`, their number, and a function that reduces a tensor over them."""
 
-    index: int = 0
-    count: int = 1
+    rank: int = 0
+    size: int = 1
     reduce: Callable[[Tensor, Op], None] = lambda *_: None
 
     def share_text(self, text: str) -> str:
-        """Return the first process's `text`, of at most 256 bytes."""
-        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu") * (self.index == 0)
+        """Return the `text` of the site's first process, on all of its processes. It may have up to 256 bytes."""
+        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu") * (self.rank == 0)
         self.reduce(codes, "sum")
         return bytes(codes.tolist()).decode().strip()
 
 
 @dataclass(frozen=True)
 class ElasticOptions:
-    """The arguments of `spread` of the same names."""
+    """The arguments of `spread` that let sites fail and join. Its docstring describes them."""
 
     survive: bool
     store: object
@@ -88,74 +88,89 @@ class ElasticOptions:
             raise UsageError("survive needs torch.distributed. Call init_process_group first, or launch with torchrun.")
 
     def join(
-        self, module: nn.Module, strategy: Strategy, shards: Site | None, undo: ExitStack
-    ) -> tuple[Communicator, Sites | None]:
-        """Connect to the job at `store`, and return the strategy's communicator and the sites that may change."""
+        self, module: nn.Module, strategy: Strategy, shards: ShardGroup | None, undo: ExitStack
+    ) -> tuple[Communicator, ElasticGroup | None]:
+        """Connect this separately started site to the job at `store`.
+
+        Return the strategy's communicator, and the group of sites, which is None if their number is fixed.
+        """
         coordinator = Coordinator.find(self.store)
         if shards and self.process_group is not None:
             raise UsageError("With store, a site consists of the ranks that shard the module. Remove process_group.")
-        lanes = _open_lanes(shards, self.process_group or _find_ddp_group(module), undo)
+        processes = _connect_site(shards, self.process_group or _find_ddp_group(module), undo)
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
-        name, token = lanes.share_text(self.site or default_name), lanes.share_text(make_token())
-        membership = self._open(module, strategy, lanes, undo, SiteSettings(coordinator, f"{name}#{token}", {}), token)
+        name, token = processes.share_text(self.site or default_name), processes.share_text(make_token())
+        membership = self._open(
+            module, strategy, processes, undo, SiteSettings(coordinator, f"{name}#{token}", {}), token
+        )
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
                 return undo.enter_context(membership.connect_fixed(lambda: (0, {}))), None
-        return TorchCommunicator.single(), self._make_sites(module, membership, undo)
+        return TorchCommunicator.single(), self._make_elastic_group(module, membership, undo)
 
-    def found(
+    def start_job(
         self,
         module: nn.Module,
         strategy: Strategy,
-        shards: Site | None,
+        shards: ShardGroup | None,
         comm: Communicator,
         launch: ExitStack,
         undo: ExitStack,
-    ) -> tuple[Communicator, Sites]:
-        """Like `join`, for the ranks of `comm`, which hold the same module. That is closed by closing `launch`."""
+    ) -> tuple[Communicator, ElasticGroup]:
+        """Start a job whose initial sites are the ranks of `comm`, for `survive=True`.
+
+        The ranks must hold the same module. This closes `launch`, and with it `comm`. Return the strategy's new
+        communicator and the group of sites.
+        """
         if (self.min_replicas or 1) > comm.size:
             raise UsageError(f"min_replicas is {self.min_replicas}, but there are only {comm.size} ranks. Lower it.")
         ddp = _find_ddp_group(module)
         ranks = range(comm.size) if self.process_group is None else dist.get_process_group_ranks(self.process_group)
         is_inside_site = ddp is not None and len({*dist.get_process_group_ranks(ddp)} & {*ranks}) == 1
-        lanes = _open_lanes(shards, ddp if is_inside_site else None, undo)
-        token = lanes.share_text(broadcast_text(comm, make_token()))
-        founders, rank = [f"{number}#{token}" for number in range(comm.size)], comm.rank
+        processes = _connect_site(shards, ddp if is_inside_site else None, undo)
+        token = processes.share_text(broadcast_text(comm, make_token()))
+        initial_sites, rank = [f"{number}#{token}" for number in range(comm.size)], comm.rank
         address = run_rendezvous(self.process_group).address
         launch.close()
         coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))
-        settings = SiteSettings(coordinator, founders[rank], {}, founders=founders, address=address)
-        membership = self._open(module, strategy, lanes, undo, settings, token)
-        return TorchCommunicator.single(), self._make_sites(module, membership, undo)
+        settings = SiteSettings(coordinator, initial_sites[rank], {}, initial_sites=initial_sites, address=address)
+        membership = self._open(module, strategy, processes, undo, settings, token)
+        return TorchCommunicator.single(), self._make_elastic_group(module, membership, undo)
 
     def _open(
-        self, module: nn.Module, strategy: Strategy, lanes: _Lanes, undo: ExitStack, base: SiteSettings, token: str
+        self,
+        module: nn.Module,
+        strategy: Strategy,
+        processes: _SiteProcesses,
+        undo: ExitStack,
+        base: SiteSettings,
+        token: str,
     ) -> Membership:
-        terms = describe_strategy(strategy, self._option) | {"min_replicas": str(self.min_replicas or 1)}
+        shared_settings = describe_strategy(strategy, self._option) | {"min_replicas": str(self.min_replicas or 1)}
         settings = replace(
             base,
-            terms=terms | describe_module(module, lanes.reduce),
+            shared_settings=shared_settings | describe_module(module, processes.reduce),
             min_replicas=self.min_replicas or 1,
             deadline=self.deadline,
             is_fixed=catalogue.name_of(strategy) == "allreduce",
-            lane=lanes.index,
-            lanes=lanes.count,
+            site_rank=processes.rank,
+            site_size=processes.size,
         )
-        return undo.enter_context(closing(Membership(settings, Position(int(token, 16), 0, 0), lanes.reduce)))
+        return undo.enter_context(closing(Membership(settings, Position(int(token, 16), 0, 0), processes.reduce)))
 
-    def _make_sites(self, module: nn.Module, membership: Membership, undo: ExitStack) -> Sites:
-        return Sites(membership, lambda: list_buffers(module), undo, self.examples or 1)
+    def _make_elastic_group(self, module: nn.Module, membership: Membership, undo: ExitStack) -> ElasticGroup:
+        return ElasticGroup(membership, lambda: list_buffers(module), undo, self.examples or 1)
 
 
 def _find_ddp_group(module: nn.Module) -> dist.ProcessGroup | None:
     return next((part.process_group for part in module.modules() if isinstance(part, DistributedDataParallel)), None)
 
 
-def _open_lanes(shards: Site | None, group: dist.ProcessGroup | None, undo: ExitStack) -> _Lanes:
+def _connect_site(shards: ShardGroup | None, group: dist.ProcessGroup | None, undo: ExitStack) -> _SiteProcesses:
     if shards:
         ranks = shards.mesh.mesh.flatten().tolist()
-        return _Lanes(ranks.index(dist.get_rank()), len(ranks), shards.allreduce)
+        return _SiteProcesses(ranks.index(dist.get_rank()), len(ranks), shards.allreduce)
     if group is None or group.size() == 1:
-        return _Lanes()
+        return _SiteProcesses()
     comm = undo.enter_context(open_session("torch", group, find_timeout(group).total_seconds()))
-    return _Lanes(comm.rank, comm.size, comm.allreduce)
+    return _SiteProcesses(comm.rank, comm.size, comm.allreduce)

@@ -47,9 +47,9 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
-    from anabranch.integrations.spread.shard_group import Site
+    from anabranch.integrations.spread.shard_group import ShardGroup
     from anabranch.integrations.spread.sharded_state import ShardedState
-    from anabranch.strategies.sync.elastic_group import Sites
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 STATE_FORMAT = 4
 """The format version of `Spread.state_dict`.
@@ -175,7 +175,7 @@ def spread(
         if store is None:
             check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
-            shards, sites = _open_site(module, undo), None
+            shards, sites = _open_shard_group(module, undo), None
             elastic = None
             if survive or any(option is not None for option in (store, site, min_replicas, deadline)):
                 from anabranch.integrations.spread.elastic import ElasticOptions
@@ -205,7 +205,7 @@ def spread(
                     )
             broadcast_module(comm, module)
             if elastic and survive and comm.size > 1:
-                comm, sites = elastic.found(module, resolved_strategy, shards, comm, launch, undo)
+                comm, sites = elastic.start_job(module, resolved_strategy, shards, comm, launch, undo)
             return Spread(
                 module,
                 optimizers,
@@ -231,16 +231,16 @@ def _check_same_arguments(comm: Communicator, strategy: Strategy, others: str) -
         )
 
 
-def _open_site(module: nn.Module, undo: ExitStack) -> "Site | None":
+def _open_shard_group(module: nn.Module, undo: ExitStack) -> "ShardGroup | None":
     if not any(map(is_dtensor, module.parameters())):
         return None
-    from anabranch.integrations.spread.shard_group import Site
+    from anabranch.integrations.spread.shard_group import ShardGroup
 
-    return Site(module, undo)
+    return ShardGroup(module, undo)
 
 
-def _check_same_sharding(comm: Communicator, site: "Site | None") -> None:
-    local = site.describe_shards() if site else {}
+def _check_same_sharding(comm: Communicator, shards: "ShardGroup | None") -> None:
+    local = shards.describe_shards() if shards else {}
     first = json.loads(broadcast_text(comm, json.dumps(local)))
     for name in local | first:
         if local.get(name) != first.get(name):
@@ -275,11 +275,11 @@ class Spread:
         broadcast_buffers: bool = True,
         examples: int | None = None,
         torch_ranks: Collection[int] | None = None,
-        site: "Site | None" = None,
-        sites: "Sites | None" = None,
+        site: "ShardGroup | None" = None,
+        sites: "ElasticGroup | None" = None,
     ) -> None:
-        self.comm, self.strategy, self._sites = comm, strategy, sites
-        self._site, self._fsdp_modules = site, find_fsdp_modules(module)
+        self.comm, self.strategy, self._elastic_group = comm, strategy, sites
+        self._shard_group, self._fsdp_modules = site, find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
         self._has_reported_edit = False
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
@@ -317,20 +317,26 @@ class Spread:
             if not isinstance(submodule, torch.jit.ScriptModule):
                 self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
 
-    def _describe_sharded_states(self, site: "Site") -> list["ShardedState"]:
+    def _describe_sharded_states(self, shards: "ShardGroup") -> list["ShardedState"]:
         from anabranch.integrations.spread.sharded_state import ShardedState
 
-        return [ShardedState(site, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners]
+        return [
+            ShardedState(shards, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners
+        ]
 
     @property
     def rank(self) -> int:
         """The rank of this process, from 0 to `size` - 1, or the number of its site. It changes when sites fail."""
-        return self._sites.membership.members.index(self._sites.membership.name) if self._sites else self.comm.rank
+        return (
+            self._elastic_group.membership.members.index(self._elastic_group.membership.name)
+            if self._elastic_group
+            else self.comm.rank
+        )
 
     @property
     def size(self) -> int:
         """The number of ranks, or of sites. It changes when sites fail and join."""
-        return len(self._sites.membership.members) if self._sites else self.comm.size
+        return len(self._elastic_group.membership.members) if self._elastic_group else self.comm.size
 
     @property
     def steps(self) -> int:
@@ -343,7 +349,7 @@ class Spread:
 
         It is empty without `survive` or `store`.
         """
-        return self._sites.membership.log if self._sites else ()
+        return self._elastic_group.membership.log if self._elastic_group else ()
 
     @property
     def link_usage(self) -> LinkUsage | None:
@@ -351,7 +357,9 @@ class Spread:
 
         It is None unless the ranks are joined by a long link. `comm.time_spent()` has the seconds spent waiting.
         """
-        return self._sites.membership.lane.meter.read() if self._sites else get_link_usage(self.comm)
+        return (
+            self._elastic_group.membership.protocol.meter.read() if self._elastic_group else get_link_usage(self.comm)
+        )
 
     def __enter__(self) -> Self:
         return self
@@ -420,7 +428,7 @@ class Spread:
         except BaseException:
             self._restore_local(alone=True)
             raise
-        with self._guard() if self._site else nullcontext():
+        with self._guard() if self._shard_group else nullcontext():
             self._restore_local()
 
     def average_gradients(self, optimizer: Optimizer | None = None, *, scaler: Any = None) -> None:
@@ -453,10 +461,10 @@ class Spread:
         state = {_HEADER: self._make_header()}
         with torch.no_grad():
             for number, group in enumerate(self._groups):
-                entries = self._sharded[number].export(group.state()) if self._site else group.state()
+                entries = self._sharded[number].export(group.state()) if self._shard_group else group.state()
                 state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
             tensors = _clone(self._get_local_tensors())
-            tensors = self._site.distribute_state(tensors) if self._site else tensors
+            tensors = self._shard_group.distribute_state(tensors) if self._shard_group else tensors
             return state | {_MODULE + name: tensor for name, tensor in tensors.items()}
 
     @with_default_modes
@@ -482,10 +490,14 @@ class Spread:
             problem = error.marked
         with self._guard():
             self._runners[0].check_all_loading()
-            problems = all_gather_object(self.comm, self._site.share_text(problem) if self._site else problem)
+            problems = all_gather_object(
+                self.comm, self._shard_group.share_text(problem) if self._shard_group else problem
+            )
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
-        if self._sites and self._sites.is_outdated(runner_states[0], saved := int(runner_states[0]["steps"])):
+        if self._elastic_group and self._elastic_group.is_outdated(
+            runner_states[0], saved := int(runner_states[0]["steps"])
+        ):
             notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")
             return
         with self._guard():
@@ -497,7 +509,7 @@ class Spread:
 
     def _make_header(self) -> Tensor:
         """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
-        version = STATE_FORMAT if self._site else _UNSHARDED_FORMAT
+        version = STATE_FORMAT if self._shard_group else _UNSHARDED_FORMAT
         fields = {"format": version, "strategy": self._name, "optimizers": len(self._setup.optimizers)}
         text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
         header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
@@ -521,20 +533,24 @@ class Spread:
                 f"but this loop uses {self._name} and {optimizers}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
-        if (header.get("format") == STATE_FORMAT) != bool(self._site):
-            saved, current = ("an unsharded", "sharded") if self._site else ("a sharded", "not sharded")
+        if (header.get("format") == STATE_FORMAT) != bool(self._shard_group):
+            saved, current = ("an unsharded", "sharded") if self._shard_group else ("a sharded", "not sharded")
             raise UsageError(
                 f"The state dict belongs to {saved} module, but this one is {current}. Apply fully_shard in both "
                 "runs, even with one process per site, or load only the module's weights."
             )
-        if self._site:
+        if self._shard_group:
             runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]
         pairs = zip(self._groups, runner_states, strict=True)
         runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
         rank, size = header.get("rank", (self.rank, self.size))
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
             runner.check_state(runner_state)
-            if (rank, size) != (self.rank, self.size) and not self._sites and not runner.is_replicated(runner_state):
+            if (
+                (rank, size) != (self.rank, self.size)
+                and not self._elastic_group
+                and not runner.is_replicated(runner_state)
+            ):
                 raise UsageError(
                     f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
                     f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "

@@ -46,8 +46,8 @@ from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
     from anabranch.integrations.spread.early_mean import EarlyMean
-    from anabranch.integrations.spread.shard_group import Site
-    from anabranch.strategies.sync.elastic_group import Sites
+    from anabranch.integrations.spread.shard_group import ShardGroup
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 EDITS = "edits"
 _UNEQUAL_LOADS = (
@@ -66,8 +66,8 @@ class Setup:
 
     Attributes:
         guard: Context manager that wraps each hook and reports its errors to the other ranks.
-        site: The ranks that hold the other shards of the module, or None if it is not sharded.
-        sites: The other sites, if those may fail and join. `comm` then has only this rank.
+        shard_group: The ranks that hold the other shards of the module, or None if it is not sharded.
+        elastic_group: The other sites, if those may fail and join. `comm` then has only this rank.
     """
 
     module: nn.Module
@@ -77,8 +77,8 @@ class Setup:
     buffers: BufferBroadcast
     guard: Callable[[], AbstractContextManager[None]]
     examples: int | None = None
-    site: "Site | None" = None
-    sites: "Sites | None" = None
+    shard_group: "ShardGroup | None" = None
+    elastic_group: "ElasticGroup | None" = None
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ class Runner:
     ) -> None:
         self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
         self._optimizer = setup.optimizers[number]
-        self._optimizers = setup.optimizers if setup.sites else [self._optimizer]
+        self._optimizers = setup.optimizers if setup.elastic_group else [self._optimizer]
         self._stepped: set[Optimizer] = set()
         self._built_in = bool(catalogue.name_of(strategy))
         self._capabilities = capabilities = capabilities_of(strategy)
@@ -148,10 +148,13 @@ class Runner:
             fixed=find_cudnn_parameters(setup.module, list(parameters.values())),
             on_host=on_host,
         )
-        self._site, self._sites = setup.site, setup.sites
-        if self._site:
-            self._comm = self._site.wrap(
-                self._comm, parameters, capabilities.exchange.codec, is_alone=self._comm.size == 1 and not self._sites
+        self._shard_group, self._elastic_group = setup.shard_group, setup.elastic_group
+        if self._shard_group:
+            self._comm = self._shard_group.wrap(
+                self._comm,
+                parameters,
+                capabilities.exchange.codec,
+                is_alone=self._comm.size == 1 and not self._elastic_group,
             )
             check_runs_on_parts(capabilities.exchange, self._comm)
         self._ids = {id(p) for p in (*self.flat.parameters, *covered)}
@@ -224,14 +227,14 @@ class Runner:
         """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
-        if self._sites:
+        if self._elastic_group:
             self._reject_loaded_weights()
             self.edits.clear()
         self._loop.finishing, self._is_local_step, self._agreement = True, False, None
         announced = self._sync_status().announced
         self._resume_after_update()
-        if self._sites:
-            self._sites.close()
+        if self._elastic_group:
+            self._elastic_group.close()
         has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
         return announced
 
@@ -346,16 +349,16 @@ class Runner:
     def load(self, state: Mapping[str, Tensor]) -> None:
         """Restore the weights and the strategy from a checkpoint that the method `state` returned. Collective."""
         self.flat.pull()
-        if self._sites:
-            self._sites.catch_new_state(self._task.settle)
+        if self._elastic_group:
+            self._elastic_group.catch_new_state(self._task.settle)
         else:
             self._task.settle()
         self._agreement = None
         # Earlier releases kept the outer optimizer of a half-precision module in that precision.
         half, dtype = (torch.float16, torch.bfloat16), self.flat.weights.dtype
         tensors = {name: x.to(dtype) if x.dtype in half else x for name, x in state.items()}
-        if self._sites:
-            tensors[MEMBERSHIP] = self._sites.find_position(tensors, int(state["steps"]))
+        if self._elastic_group:
+            tensors[MEMBERSHIP] = self._elastic_group.find_position(tensors, int(state["steps"]))
         self._restart(TaskState((), int(state["steps"]), tensors))
         if self._built_in:  # it has restored everything, and the task would keep the checkpoint in memory
             tensors.clear()
@@ -384,17 +387,17 @@ class Runner:
             for _ in self._strategy.run(task, cast(Communicator, comm)):
                 pass
 
-        if self._sites:
-            self._sites.attach(task)
+        if self._elastic_group:
+            self._elastic_group.attach(task)
         self._resume = make_resumable(run)
         self._switch()
         self.flat.push()
 
     def _switch(self) -> None:
         """Resume the strategy until it pauses. It starts again if the other sites have sent their state."""
-        if not self._sites:
+        if not self._elastic_group:
             self._resume()
-        elif restored := self._sites.catch_new_state(self._resume):
+        elif restored := self._elastic_group.catch_new_state(self._resume):
             self._restart(restored)
             restored.tensors.clear()
             self.edits.restore(None)
@@ -494,7 +497,7 @@ class Runner:
 
     def _on_any_shard(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this site. Collective inside the site."""
-        return self._site.any(flag) if self._site else flag
+        return self._shard_group.any(flag) if self._shard_group else flag
 
     def _restart_if_edited(self) -> None:
         """Restart the strategy from the new weights if the user replaced them before the first step. Collective.
@@ -524,11 +527,13 @@ class Runner:
         self.edits.record_step()
         self._reject_loaded_weights()
         if (
-            self._site and self._is_exchange_step
+            self._shard_group and self._is_exchange_step
         ):  # all shards must keep loaded weights, even if only some have noticed them
             self.edits.loaded = self._on_any_shard(self.edits.loaded)
         # Asking whether weights were loaded waits for the device, so a local step does it only if there is a hint.
-        may_ask = self._is_exchange_step or (not self._site and (self.edits.announced or not self._is_local_step))
+        may_ask = self._is_exchange_step or (
+            not self._shard_group and (self.edits.announced or not self._is_local_step)
+        )
         if self._comm.size == 1 and may_ask and self.edits.loaded:
             self._sync_status()  # with a single rank, no communication triggers this call
         self._resume_after_update()
@@ -537,14 +542,14 @@ class Runner:
         if self._lockstep and (loaded or _is_check_step(steps)):
             # Ranks that apply identical updates never recover from a mismatch, so it is reported early.
             check_same_weights(self._comm, self._named_parameters, self._setup.optimizers, steps, loaded=loaded)
-            if self._site:
-                self._site.barrier()  # receives the error of another shard
+            if self._shard_group:
+                self._shard_group.barrier()  # receives the error of another shard
             self.flat.pull(values=self._needs_weights)
         self.edits.record_exchange()
 
     def _reject_loaded_weights(self) -> None:
         """Treat edits as a part of the update if sites may come and go, because those cannot agree on a restart."""
-        if self._sites and (self.edits.announced or self._is_exchange_step):
+        if self._elastic_group and (self.edits.announced or self._is_exchange_step):
             if self.edits.announced and self.edits.loaded:
                 raise UsageError(
                     "Weights cannot be loaded into the module while sites may fail and join. Load them before calling "
@@ -638,8 +643,8 @@ class Runner:
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
         numbers = [position, -position, self._number, -self._number, *flags, *masks]
         message = torch.tensor(numbers, dtype=torch.int32, device="cpu")
-        if self._site:  # a site acts as one rank, so that all of its shards get the same answer
-            self._site.allreduce(message, "max")
+        if self._shard_group:  # a site acts as one rank, so that all of its shards get the same answer
+            self._shard_group.allreduce(message, "max")
             edits.loaded, edits.announced = map(bool, message[4:6].tolist())
         message[5], message[6] = edits.loaded and edits.announced, not (edits.loaded or edits.announced)
         is_quiet = (

@@ -19,7 +19,7 @@ class RunnerGroup:
     def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
         self._parameters = list(parameters.values())
         groups = [parameters]
-        if not setup.site and keeps_dtype(strategy, setup.comm, self._parameters[0].device):
+        if not setup.shard_group and keeps_dtype(strategy, setup.comm, self._parameters[0].device):
             dtypes = dict.fromkeys(p.dtype for p in self._parameters)
             groups = [{name: p for name, p in parameters.items() if p.dtype == dtype} for dtype in dtypes]
         self.runners = [Runner(setup, number, group, strategy, covered=self._parameters) for group in groups]

@@ -28,7 +28,7 @@ _PIECES, _MIN_PIECE_BYTES = 8, 2**20
 _EXAMPLE = 'process_group=mesh.get_group("site")'
 
 
-class Site:
+class ShardGroup:
     """The connection to the ranks that hold the other shards of `module`. Creating it is collective among them.
 
     Closing `undo` ends the connection, and passes an exception on to them.
@@ -125,8 +125,8 @@ def distribute_like(like: Tensor, local: Tensor) -> Tensor:
 class _ShardCommunicator:
     """A communicator between the sites, with the optional features that tell a strategy about the other shards."""
 
-    def __init__(self, comm: Communicator, site: Site, parameters: Mapping[str, Tensor]) -> None:
-        self._comm, self._site, self._parameters = comm, site, parameters
+    def __init__(self, comm: Communicator, shard_group: ShardGroup, parameters: Mapping[str, Tensor]) -> None:
+        self._comm, self._shard_group, self._parameters = comm, shard_group, parameters
         self._counts = {name: _count_shards(p) for name, p in parameters.items()}
 
     def __getattr__(self, name: str) -> Any:
@@ -141,7 +141,7 @@ class _ShardCommunicator:
     def over_parts(self, sums: Tensor) -> Tensor:
         self.check_equally_sharded("a sum over the shards would count it more than once", "Use another strategy")
         total = torch.cat([sums.flatten().cpu().double(), torch.ones(1, dtype=torch.float64, device="cpu")])
-        self._site.allreduce(total, "sum")
+        self._shard_group.allreduce(total, "sum")
         copies = total[-1] / max(self._counts.values())  # HSDP has several of each shard
         return sums.copy_((total[:-1] / copies).view(sums.shape))
 
@@ -185,3 +185,6 @@ def _keeping_rank_label() -> Iterator[None]:
     except Exception as error:
         vars(error).setdefault("of_rank", dist.get_rank())
         raise
+
+
+Site = ShardGroup  # deprecated

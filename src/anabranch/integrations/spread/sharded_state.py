@@ -19,7 +19,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.runner import EDITS, Runner
-from anabranch.integrations.spread.shard_group import Site, distribute_like
+from anabranch.integrations.spread.shard_group import ShardGroup, distribute_like
 from anabranch.models.flat import is_dtensor, split_into_views, to_local
 from anabranch.optim.user import TorchOptimizers
 
@@ -30,11 +30,11 @@ _SCALARS = ("steps", "worth of ")
 
 
 class ShardedState:
-    """A converter for the state of `runner`, whose strategy may be `built_in`, on the shards of `site`."""
+    """A converter for the state of `runner`, whose strategy may be `built_in`, on the shards of `shard_group`."""
 
-    def __init__(self, site: Site, runner: Runner, *, built_in: bool) -> None:
-        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, site.mesh, built_in
-        names = {id(p): _WRAPPERS.sub("", name) for name, p in site.module.named_parameters()}
+    def __init__(self, shard_group: ShardGroup, runner: Runner, *, built_in: bool) -> None:
+        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, shard_group.mesh, built_in
+        names = {id(p): _WRAPPERS.sub("", name) for name, p in shard_group.module.named_parameters()}
         self._names = [names[id(p)] for p in self._flat.parameters]
         ranks = self._mesh.mesh.flatten().tolist()
         self._shard = f"shard{ranks.index(dist.get_rank())}of{len(ranks)}"

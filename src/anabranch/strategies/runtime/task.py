@@ -52,7 +52,7 @@ from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.elastic_group import Sites
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 _STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
@@ -97,7 +97,7 @@ class Task:
     """
 
     sole_driver: object = None
-    sites: "Sites | None" = None
+    sites: "ElasticGroup | None" = None
 
     def __init__(
         self,

@@ -41,8 +41,8 @@ def list_buffers(module: torch.nn.Module) -> list[Tensor]:
     return [to_local(x) for x in module.buffers() if x.layout is torch.strided and not x.is_meta]
 
 
-class Sites:
-    """The other sites, as seen by the tasks of one that has `membership`. A task's `sites` attribute refers to this.
+class ElasticGroup:
+    """The changing group of sites with which a task trains. `Task.sites` refers to it.
 
     Args:
         membership: The site's membership.
@@ -59,25 +59,25 @@ class Sites:
         self, membership: Membership, get_buffers: Callable[[], Sequence[Tensor]], undo: ExitStack, examples: int = 1
     ) -> None:
         self.membership, self.examples, self._get_buffers, self._undo = membership, examples, get_buffers, undo
-        self.workers = len(membership.settings.founders) or membership.settings.min_replicas
+        self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.fixed: Communicator | None = None
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
-        self._position = torch.tensor(membership.lane.position, device="cpu").view(1, 1, -1)
+        self._position = torch.tensor(membership.protocol.position, device="cpu").view(1, 1, -1)
         self._phase, self._has_new_round, self._not_finite = REGULAR, False, 0
 
     def attach(self, task: Any) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state."""
         self._task, self._phase, self._first_step, task.sites = task, REGULAR, task.steps, self
         task.keep(MEMBERSHIP, self._position, scope="replicated")
-        self.membership.lane.position = Position(*self._position.flatten().tolist())
+        self.membership.protocol.position = Position(*self._position.flatten().tolist())
         own_bytes = _MAX_STATE_SIZES * task.objective.weights.nbytes + sum(x.nbytes for x in self._get_buffers())
-        self.membership.lane.max_bytes = 2 * own_bytes + _SLACK_BYTES
+        self.membership.protocol.max_bytes = 2 * own_bytes + _SLACK_BYTES
 
     def enter(self) -> None:
         """Wait until the site is in the job. The strategy must have registered its state."""
         if not self.fixed:
             self._task.settle()
-            self.membership.lane.tell(step=self._task.steps)
+            self.membership.protocol.update_status(step=self._task.steps)
             self.membership.enter(self._export)
 
     def connect_fixed(self) -> Communicator:
@@ -89,7 +89,7 @@ class Sites:
 
     def count_step(self, steps: int) -> None:
         """Show the others that training makes progress."""
-        self.membership.lane.tell(step=steps)
+        self.membership.protocol.update_status(step=steps)
         if self.fixed:  # Each step is a round.
             self._position[..., 1] = steps
 
@@ -128,7 +128,7 @@ class Sites:
 
     def start_round(self, x: Tensor, weight: float, exchange: Callable[[LongLink | None, float], Any]) -> Round:
         """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is not finite."""
-        [is_not_finite] = self.membership.agree(not is_all_finite(x))
+        [is_not_finite] = self.membership.max_over_site(not is_all_finite(x))
         self._not_finite = (self._not_finite + 1) * is_not_finite
         if self._not_finite > _MAX_NOT_FINITE:
             raise _make_divergence_error(f"The last {self._not_finite} updates of this site were", self._task.steps)
@@ -173,12 +173,12 @@ class Sites:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        [digest] = self.membership.agree(sum(hash_tensors(_list_common(tensors))) % 2**62)
-        return torch.tensor([[[self.membership.lane.position.origin, steps, digest]]], device="cpu")
+        [digest] = self.membership.max_over_site(sum(hash_tensors(_list_common(tensors))) % 2**62)
+        return torch.tensor([[[self.membership.protocol.position.origin, steps, digest]]], device="cpu")
 
     def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Return whether the job has gone beyond a saved state."""
-        position = self.membership.lane.position
+        position = self.membership.protocol.position
         saved = tensors[MEMBERSHIP].flatten()[1] if MEMBERSHIP in tensors else steps * (steps >= self._task.steps)
         return bool(saved < position.round)
 
@@ -192,12 +192,12 @@ class Sites:
         local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
         local = {name: x for name, x in local.items() if not name.startswith(("unsent", "delta."))}
-        position = torch.tensor(self.membership.lane.position, device="cpu").view(1, 1, -1)
+        position = torch.tensor(self.membership.protocol.position, device="cpu").view(1, 1, -1)
         weights = {} if "weights" in received else {"weights": join_common(received)}
         return local | received | weights | {MEMBERSHIP: position}
 
     def _store_position(self) -> None:
-        self._position.view(-1).copy_(torch.tensor(self.membership.lane.position, device="cpu"))
+        self._position.view(-1).copy_(torch.tensor(self.membership.protocol.position, device="cpu"))
 
     def _export(self) -> tuple[int, Mapping[str, Tensor]]:
         state = self._task.state()
@@ -236,8 +236,8 @@ class SiteMean:
         error: This site's compression residual [P] in host memory, or empty without a codec.
     """
 
-    def __init__(self, sites: Sites, like: Tensor, codec: Codec | None, weight: float) -> None:
-        self._sites, self._codec, self._weight = sites, codec, weight
+    def __init__(self, group: ElasticGroup, like: Tensor, codec: Codec | None, weight: float) -> None:
+        self._group, self._codec, self._weight = group, codec, weight
         self.error = torch.zeros(len(like) if codec else 0, dtype=like.dtype, device="cpu")
         self._pending: tuple[Tensor, Round] | None = None
 
@@ -250,7 +250,7 @@ class SiteMean:
         """Start the round for `x`, which runs in the background."""
 
         def exchange(link: LongLink | None, weight: float) -> tuple[Tensor, Tensor | None]:
-            with self._sites.input_lock:
+            with self._group.input_lock:
                 total = copy_in_pieces(torch.empty_like(x, device="cpu"), x)
             if weight != 1:
                 total = total.mul_(weight) if weight else total.zero_()
@@ -264,7 +264,7 @@ class SiteMean:
             mean(total)
             return total, mean.error
 
-        self._pending = x, self._sites.start_round(x, self._weight, exchange)
+        self._pending = x, self._group.start_round(x, self._weight, exchange)
 
     def serve(self) -> None:
         """Do nothing, because the round needs no help from training."""
@@ -273,7 +273,10 @@ class SiteMean:
         """Wait until the round is committed, and store its mean in the input."""
         assert self._pending is not None
         (x, pending), self._pending = self._pending, None
-        (total, error), weight = self._sites.finish_round(pending)
+        (total, error), weight = self._group.finish_round(pending)
         copy_in_pieces(x, total if weight == 1 else total.div_(weight))
         if error is not None:
             self.error.copy_(error)
+
+
+Sites = ElasticGroup  # deprecated

@@ -1,4 +1,4 @@
-"""The settings that all sites of a job must share. A site whose terms differ is refused."""
+"""The settings that all sites of a job must share. A site whose settings differ is refused."""
 
 import zlib
 from collections.abc import Callable
@@ -42,7 +42,7 @@ def describe_strategy(strategy: Any, option: str, *, may_be_fixed: bool = True) 
 
 def describe_module(module: torch.nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, str]:
     """Return the properties of `module` that all sites must share. `reduce` works over the site's processes."""
-    terms = {
+    shared_settings = {
         f"the parameter {name}": f"{str(p.dtype).removeprefix('torch.')} {list(p.shape)}"
         + "".join(f" {placement}" for placement in getattr(p, "placements", ()))
         + " frozen" * (not p.requires_grad)
@@ -50,4 +50,4 @@ def describe_module(module: torch.nn.Module, reduce: Callable[[Tensor, Op], None
     }
     hashes = hash_tensors(to_local(p) for p in module.parameters() if not (p.requires_grad or p.is_meta))
     reduce(digest := torch.tensor([zlib.crc32(repr(hashes).encode())], device="cpu"), "sum")
-    return terms | {"the hash of the frozen parameters": f"{int(digest):x}"}
+    return shared_settings | {"the hash of the frozen parameters": f"{int(digest):x}"}
