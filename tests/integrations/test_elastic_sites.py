@@ -14,7 +14,10 @@ from anabranch.comm.membership import store_client
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
-from anabranch.strategies.sync.shared_settings import ELASTIC
+from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
+from anabranch.strategies.sync.shared_settings import list_elastic_strategies
+
+ELASTIC = ["averaging", "bmuf", "diloco", "streaming-diloco", "slowmo"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 
@@ -100,6 +103,27 @@ def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch)
 def test_loop_that_ends_within_its_first_round_gets_a_notice(sites, every, notices, coordinator, recwarn):
     finish(*(start(train, coordinator, site, steps=5, every=every, min_replicas=sites) for site in range(sites)))
     assert sum("step 5 of a round of 500. Set every to" in str(warning.message) for warning in recwarn) == notices
+
+
+def test_strategies_declare_whether_their_sites_may_change():
+    assert list_elastic_strategies() == ELASTIC
+
+
+@pytest.mark.parametrize("declares", [False, True])
+def test_subclass_does_not_inherit_the_right_to_lose_sites(declares, coordinator):
+    methods = {"describe_exchange": lambda self: anabranch.DiLoCo.describe_exchange(self)} if declares else {}
+    with pytest.raises(UsageError, match="Mine, which cannot lose or gain a site"):
+        train(coordinator, 0, type("Mine", (anabranch.DiLoCo,), methods)(every=4), every=None)
+
+
+def test_newcomer_does_not_depend_on_the_names_of_the_tensors(coordinator, monkeypatch):
+    for number, role in enumerate(FRAGMENT_PREFIXES):
+        monkeypatch.setitem(FRAGMENT_PREFIXES, role, f"renamed {number}")
+    stayer = start(train, coordinator, 0, "streaming-diloco", steps=22)
+    with pytest.raises(Crash):
+        train(coordinator, 1, "streaming-diloco", before_step=at_step(9, crash))
+    stayer, _ = finish(stayer, start(train, coordinator, 2, "streaming-diloco", steps=22))
+    assert list_contributors(stayer)[-1] == "02"
 
 
 def test_sites_are_weighted_by_their_examples(coordinator):

@@ -15,8 +15,6 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import declared_flags, get_capabilities, rule_of
 from anabranch.utils.formatting import format_count
 
-_FEW_ROUNDS = 20
-
 
 def describe_replaced_gpu(cluster: Cluster) -> Iterator[str]:
     """Yield what stays the same when the GPU of `cluster` is replaced."""
@@ -75,9 +73,10 @@ def describe_strategy(label: str, strategy: Strategy, steps: int) -> Iterator[st
     every = None if "push_every" in flags else capabilities.exchange.round_length  # the notes are about --every
     if isinstance(every, int) and 1 < every <= steps and "every" not in label:
         yield f"{label} synchronizes every {every:,} steps (--every)."
-    if isinstance(every, int) and every > steps:
+    rounds = capabilities.exchange.rate_rounds(steps)
+    if isinstance(every, int) and rounds == "less than one":
         yield f"{label} synchronizes every {every:,} steps, so a run of {steps:,} takes longer than predicted."
-    elif isinstance(every, int) and every > 1 and steps < _FEW_ROUNDS * every:
+    elif isinstance(every, int) and rounds == "few":
         yield f"{label} has only {format_count(steps // every, 'round')}, which may cost much loss. Lower --every."
 
 

@@ -21,9 +21,8 @@ from anabranch.simulation.parallelism import StepEstimate
 from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, Strategy
-from anabranch.strategies.registry.catalogue import name_of
+from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy
-from anabranch.strategies.sync.shared_settings import ELASTIC
 from anabranch.utils.formatting import format_count
 from anabranch.utils.status import logger
 
@@ -182,7 +181,7 @@ class Planner:
     def _make_simulator(self, strategy: Strategy, step: StepEstimate) -> RoundSimulator:
         job = self.job
         worker = ModeledWorker(job.topology.cluster, step.layout, job.batch)
-        has_commits = job.has_sites and name_of(strategy) in ELASTIC
+        has_commits = job.has_sites and exchange_of(strategy).sites == "elastic"
         return RoundSimulator(strategy, self.profile, job.topology, worker, job.has_half_gradients, has_commits)
 
 

@@ -19,7 +19,7 @@ bitwise identical too.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE, check_compression, make_codec
@@ -85,7 +85,8 @@ class Allreduce:
         exchange = Exchange(
             content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain, weight_steps=frozenset()
         )
-        return exchange.with_codec(self.compress)
+        conflict = "balance" if self.balance else "" if is_plain else "push"
+        return replace(exchange, sites="fixed", site_conflict=conflict).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously: every rank takes the same step with the mean gradient."""

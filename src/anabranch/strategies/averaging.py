@@ -104,7 +104,9 @@ class Averaging:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
+        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer).with_elastic_sites()
+        if self.balance or self.take_part != 1:
+            exchange = replace(exchange, site_conflict="balance" if self.balance else "take_part")
         steps = None if self.proximal else exchange.weight_steps
         return replace(exchange, client_fraction=self.take_part, local_gradients=True, weight_steps=steps)
 

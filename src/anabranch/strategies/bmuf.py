@@ -64,7 +64,7 @@ class BMUF:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        return describe_rounds(self.every, self.compress)
+        return describe_rounds(self.every, self.compress).with_elastic_sites()
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and apply the averaged update with block momentum after each round."""

@@ -77,7 +77,7 @@ class DiLoCo:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        return describe_rounds(self.every, self.compress, self.outer_optimizer)
+        return describe_rounds(self.every, self.compress, self.outer_optimizer).with_elastic_sites()
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and take an outer step with all ranks after each round."""

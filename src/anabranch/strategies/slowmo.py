@@ -57,7 +57,7 @@ class SlowMo:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        return describe_rounds(self.every, self.compress)
+        return describe_rounds(self.every, self.compress).with_elastic_sites()
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and apply the averaged update with slow momentum after each round."""

@@ -35,7 +35,9 @@ from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.runtime.evaluation_weights import overwriting
+from anabranch.strategies.runtime.roles import UPDATE_IN_FLIGHT, Role, name_fragment
 from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import Scope
 from anabranch.strategies.sync.fragments import Fragments, delay_option, fragments_option, locate_blocks
 from anabranch.strategies.sync.outer import (
     check_outer_optimizer,
@@ -55,8 +57,6 @@ from anabranch.strategies.sync.sending import compress_option, compute_example_w
 from anabranch.types import Step
 from anabranch.utils.fields import DefaultTrue, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile
-
-_IN_FLIGHT = 2  # a value of `owed` in checkpoints; 1 means that the mean has arrived but is not applied yet
 
 
 @declared(
@@ -97,7 +97,7 @@ class StreamingDiLoCo:
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
-        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer)
+        exchange = describe_rounds(self.every, self.compress, self.outer_optimizer).with_elastic_sites()
         plan = Fragments.create(self.every, self.fragments, self.delay)
         steps = {(plan.send_step(p) + wait) % self.every for p in range(plan.count) for wait in (0, plan.delay)}
         # A weight's turn depends on its fragment, so a part must know its place in the full model.
@@ -193,14 +193,14 @@ class _Fragment:
         if self._file:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)
-        self._is_in_flight, owed = False, torch.zeros(1, dtype=torch.uint8)
-        task.keep(f"common.{p}", self._common, copy_of=w, scope="replicated")
-        task.keep(f"unsent.{p}", self._mean.error)
-        task.keep(f"owed.{p}", owed)
-        self.is_pending = bool(owed)  # whether an update has been sent, but not applied yet
+        self._is_in_flight, status = False, torch.zeros(1, dtype=torch.uint8)
+        task.keep(name_fragment("global weights", p), self._common, copy_of=w, scope="replicated")
+        task.keep(name_fragment("residual", p), self._mean.error, role="residual")
+        task.keep(name_fragment("update status", p), status, role="update status")
+        self.is_pending = bool(status)  # whether an update has been sent, but not applied yet
         if self.is_pending:
-            task.keep(f"delta.{p}", self._delta)
-        if int(owed) == _IN_FLIGHT:
+            task.keep(name_fragment("pending update", p), self._delta, role="pending update")
+        if int(status) == UPDATE_IN_FLIGHT:
             self._start_transfer()
         else:
             self._register_state()
@@ -238,13 +238,15 @@ class _Fragment:
     def _register_state(self) -> None:
         """Choose the tensors that checkpoints hold for this fragment's update from now on."""
         delta = self._delta if self.is_pending else self._w.new_zeros(1).expand_as(self._w)
-        error, owed = self._mean.error, _IN_FLIGHT if self._is_in_flight else self.is_pending
+        error, status = self._mean.error, UPDATE_IN_FLIGHT if self._is_in_flight else self.is_pending
         if self._is_in_flight:  # Copy what the transfer changes, so that a resumed run can send the message again.
             delta, error = (delta, error.clone()) if len(error) else (delta.clone(), error)
-        keep, p = self._task.keep_all, self._p
-        keep("", {f"delta.{p}": delta}, scope="per rank" if self._is_in_flight else "replicated")  # then it is the mean
-        keep("", {f"unsent.{p}": error})
-        keep("", {f"owed.{p}": torch.tensor([owed], dtype=torch.uint8)}, scope="replicated")
+        self._keep("pending update", delta, "per rank" if self._is_in_flight else "replicated")  # then it is the mean
+        self._keep("residual", error, "per rank")
+        self._keep("update status", torch.tensor([status], dtype=torch.uint8), "replicated")
+
+    def _keep(self, role: Role, tensor: Tensor, scope: Scope) -> None:
+        self._task.keep_all("", {name_fragment(role, self._p): tensor}, scope=scope, role=role)
 
     def relay(self) -> None:
         if self._is_in_flight:

@@ -23,6 +23,7 @@ from anabranch.data.examples import Rows
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
+from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.runtime.task import keep_last_edits
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
@@ -138,7 +139,7 @@ class SiteRun:
             shared_settings,
             options.min_replicas or 1,
             options.deadline,
-            is_fixed=options.strategy == "allreduce",
+            is_fixed=exchange_of(strategy).sites == "fixed",
             site_rank=ranks.rank,
             site_size=ranks.size,
         )

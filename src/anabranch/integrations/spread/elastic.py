@@ -27,7 +27,7 @@ from anabranch.errors import UsageError
 from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.strategies import Strategy
-from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
@@ -74,7 +74,7 @@ class ElasticOptions:
             unused = "site" if self.site else "min_replicas" if self.min_replicas else "deadline"
             raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
         describe_strategy(strategy, self._option, may_be_fixed=not self.survive)
-        if catalogue.name_of(strategy) == "allreduce":
+        if exchange_of(strategy).sites == "fixed":
             check_fixed_options(self.min_replicas, self.deadline)
         elif len(optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
@@ -152,7 +152,7 @@ class ElasticOptions:
             shared_settings=shared_settings | describe_module(module, processes.reduce),
             min_replicas=self.min_replicas or 1,
             deadline=self.deadline,
-            is_fixed=catalogue.name_of(strategy) == "allreduce",
+            is_fixed=exchange_of(strategy).sites == "fixed",
             site_rank=processes.rank,
             site_size=processes.size,
         )

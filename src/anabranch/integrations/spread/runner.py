@@ -38,6 +38,7 @@ from anabranch.optim import FlatOptimizer
 from anabranch.strategies import Strategy, TaskState
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.task import get_roles
 from anabranch.strategies.runtime.task_state import CORRECTION, MEMBERSHIP
 from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.strategies.sync.sending import check_runs_on_parts
@@ -202,6 +203,11 @@ class Runner:
         return not (self._is_local_step and self.flat.is_separate)
 
     @property
+    def task(self) -> UserLoopTask:
+        """The strategy's task."""
+        return self._task
+
+    @property
     def outer_optimizers(self) -> Sequence[FlatOptimizer]:
         """The optimizers that the strategy has created."""
         return self._task.outer_optimizers
@@ -322,8 +328,9 @@ class Runner:
         differing = self._task.find_rank_specific(
             name for name in state if not name.startswith(("steps", EDITS, CORRECTION))
         )
-        if differing == {"weights"} and "common" in state:
-            return torch.equal(state["weights"], state["common"])
+        roles = get_roles(self._task)
+        if differing == {"weights"} and roles.list_names("global weights"):
+            return torch.equal(state["weights"], roles.join_global_weights(state))
         return not differing
 
     def check_all_loading(self) -> None:

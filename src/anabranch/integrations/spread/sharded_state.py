@@ -22,10 +22,12 @@ from anabranch.integrations.spread.runner import EDITS, Runner
 from anabranch.integrations.spread.shard_group import ShardGroup, distribute_like
 from anabranch.models.flat import is_dtensor, split_into_views, to_local
 from anabranch.optim.user import TorchOptimizers
+from anabranch.strategies.runtime.task import get_roles
 
 _TABLE, _ROWS = "shards", 256  # the shape must not depend on the number of shards
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch.compile and activation checkpointing
-_FRAGMENT = re.compile(r"^(common|delta|unsent|optimizer)\.\d+(?=$|\.momentum_buffer$)")  # of streaming-diloco
+_OUTER_MOMENTUM = re.compile(r"optimizer\.\d+\.momentum_buffer")
+_FRAGMENT_NUMBER = re.compile(r"\.\d+")
 _SCALARS = ("steps", "worth of ")
 
 
@@ -95,7 +97,7 @@ class ShardedState:
             return {}
         located = [
             [f"optimizer.{number}.{name}" for name in names]
-            for number, optimizer in enumerate(self._runner.outer_optimizers)
+            for number, optimizer in enumerate(self._runner.task.outer_optimizers)
             if isinstance(optimizer, TorchOptimizers)
             for names in optimizer.locate_state()
         ]
@@ -105,11 +107,12 @@ class ShardedState:
         """Return the names of the tensors with a value per weight. Fragments of one such tensor form a group."""
         groups: dict[str, list[str]] = {}
         weights = self._flat.weights
+        per_weight = get_roles(self._runner.task).list_names("global weights", "residual", "pending update")
         for name, x in state.items():
             if x.dim() != 1 or x.dtype != weights.dtype or name == EDITS or name.startswith(_SCALARS):
                 continue
-            if self._built_in and _FRAGMENT.match(name):
-                groups.setdefault(_FRAGMENT.sub(r"\1", name), []).append(name)
+            if self._built_in and (name in per_weight or _OUTER_MOMENTUM.fullmatch(name)):
+                groups.setdefault(_FRAGMENT_NUMBER.sub("", name), []).append(name)
             elif len(x) == len(weights) and not (self._built_in and name.startswith("optimizer.")):
                 groups[name] = [name]
         return {name: sorted(members, key=lambda member: (len(member), member)) for name, members in groups.items()}

@@ -32,6 +32,7 @@ FIELD_PREFIX = "strategy_"
 NONE_TEXT = "None"
 """The stored value of an optional field that was set to None. TOML has no null, and None means that it is not set."""
 OUTER_OPTIMIZER = "outer_optimizer"
+_FEW_ROUNDS = 20
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"]
 """The ways in which workers take their steps, which determine the default learning rate.
@@ -68,6 +69,9 @@ class Exchange:
         client_fraction: Fraction of the workers that train in each round.
         synchronous_epochs: Number of epochs of gradient averaging before the first round. None means half of them.
         local_gradients: Whether it calls `objective.gradient` only for local steps, without communicating.
+        sites: Whether separately started sites can run it: "elastic" if they may fail and join, "fixed" if their
+            number must not change, and otherwise "none". A subclass does not inherit it.
+        site_conflict: The name of an option whose value rules out separately started sites all the same, or "".
     """
 
     content: Literal["gradients", "weights", "neither"] | None = None
@@ -81,21 +85,39 @@ class Exchange:
     client_fraction: float = 1.0
     synchronous_epochs: int | None = 0
     local_gradients: bool = False
+    sites: Literal["elastic", "fixed", "none"] = "none"
+    site_conflict: str = ""
 
     @property
     def cycle(self) -> int:
         """The number of steps after which all messages repeat. A round that is not given in steps counts as 1."""
         return math.lcm(self.round_length if isinstance(self.round_length, int) else 1, *self.other_intervals)
 
+    def rate_rounds(self, steps: int) -> Literal["less than one", "few", "enough"]:
+        """Return whether a run of `steps` steps has enough rounds. With few, the run may end at a higher loss."""
+        length = self.round_length
+        if not isinstance(length, int) or length == 1 or steps >= _FEW_ROUNDS * length:
+            return "enough"
+        return "less than one" if steps < length else "few"
+
     def describe_short_run(self, steps: int) -> str:
         """Return a warning if a run of `steps` steps ends within its first round of local steps, and otherwise ""."""
-        length = self.round_length
-        if self.content != "weights" or self.synchronous_epochs != 0 or not isinstance(length, int):
+        has_local_steps = self.content == "weights" and self.synchronous_epochs == 0
+        if not (steps and has_local_steps and self.rate_rounds(steps) == "less than one"):
             return ""
         return (
             f"The workers synchronize only once, at the end, because training ends at step {steps:,} of a round of "
-            f"{length:,}. Set {flag('every')} to fewer steps, or train for longer."
-        ) * (0 < steps < length)
+            f"{self.round_length:,}. Set {flag('every')} to fewer steps, or train for longer."
+        )
+
+    def find_full_model_feature(self, workers: int) -> str:
+        """Return the strategy or option that rules out splitting the model of each of `workers` workers, or ""."""
+        is_unused_codec = workers == 1 and self.needs_full_model == self.codec  # One worker sends nothing.
+        return "" if is_unused_codec or self.needs_full_model == OUTER_OPTIMIZER else self.needs_full_model
+
+    def with_elastic_sites(self) -> "Exchange":
+        """Return this exchange with the declaration that sites may fail and join."""
+        return replace(self, sites="elastic")
 
     def with_codec(self, codec: str) -> "Exchange":
         """Return this exchange with its messages compressed by `codec`.
@@ -428,6 +450,8 @@ def exchange_of(strategy: Any) -> Exchange:
             f"{type(strategy).__name__}.describe_exchange returned {exchange!r}. Return an "
             "anabranch.strategies.registry.declaration.Exchange."
         )
+    if declaration_of(type(strategy)) is None or not declares_exchange(strategy):
+        exchange = replace(exchange, sites="none")  # Other code may keep state that a newcomer would not get.
     if declares_exchange(strategy):
         return exchange
     names = [field.name for field in fields(strategy) if field.name.endswith("every")] if is_dataclass(strategy) else []

@@ -37,6 +37,7 @@ from anabranch.strategies.runtime.monitor import (
     Throughput,
     get_hook,
 )
+from anabranch.strategies.runtime.roles import Role, TensorRoles
 from anabranch.strategies.runtime.shard import Shard
 from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, Stopping
 from anabranch.strategies.runtime.task_state import (
@@ -171,7 +172,15 @@ class Task:
         """The tensors that the strategy has passed to `keep` and `keep_all`, by name."""
         return self._state.registered
 
-    def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None, scope: Scope = "per rank") -> None:
+    def keep(
+        self,
+        name: str,
+        tensor: Tensor,
+        *,
+        copy_of: Tensor | None = None,
+        scope: Scope = "per rank",
+        role: Role | None = None,
+    ) -> None:
         """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately.
 
         If `tensor` holds the global version of the objective's weights, or of a slice of them, pass those as `copy_of`.
@@ -179,8 +188,10 @@ class Task:
 
         `scope` is "replicated" if `tensor` is bitwise equal on all ranks in every checkpoint, "sharded" if each rank
         has another part of one tensor, and otherwise "per rank".
+
+        `role` tells sites that fail and join what the tensor means. With `copy_of`, it is "global weights".
         """
-        self._state.register(name, tensor, scope)
+        self._state.register(name, tensor, scope, role if copy_of is None else "global weights")
         if copy_of is not None:
             self._edits.register_copy(tensor, copy_of)
 
@@ -202,13 +213,15 @@ class Task:
         """
         self._pools = True
 
-    def keep_all(self, prefix: str, tensors: Mapping[str, Tensor], *, scope: Scope = "per rank") -> None:
+    def keep_all(
+        self, prefix: str, tensors: Mapping[str, Tensor], *, scope: Scope = "per rank", role: Role | None = None
+    ) -> None:
         """Add `tensors` to all future checkpoints, with their names prefixed by `prefix`.
 
         Unlike `keep`, this does not restore them.
         """
         for name, tensor in tensors.items():
-            self._state.add(prefix + name, tensor, scope)
+            self._state.add(prefix + name, tensor, scope, role)
 
     def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
         """Build an optimizer for `weights` from the settings in `rule`.
@@ -706,6 +719,11 @@ class Task:
     shuffled = random_permutation  # deprecated
     signal = stop_signal  # deprecated
     tally = record_step  # deprecated
+
+
+def get_roles(task: Task) -> TensorRoles:
+    """Return the roles that the strategy has declared for the tensors that `task` saves."""
+    return task._state.roles
 
 
 def keep_last_edits(task: Task) -> None:

@@ -16,6 +16,7 @@ from anabranch.models import extra_state
 from anabranch.objectives.base import Objective
 from anabranch.objectives.wrapped import Wrapped
 from anabranch.optim import FlatOptimizer
+from anabranch.strategies.runtime.roles import Role, TensorRoles
 from anabranch.strategies.runtime.shard import Shard, find_stream_position
 from anabranch.types import Step
 
@@ -177,6 +178,7 @@ class CheckpointState:
 
     Attributes:
         registered: Tensors that the strategy has asked to save.
+        roles: The roles of those tensors that have one.
         optimizers: Optimizers whose state is saved, in the order of their creation.
         best: The snapshot of the best epoch, if one is kept.
     """
@@ -184,6 +186,7 @@ class CheckpointState:
     def __init__(self, objective: Objective, restored: Mapping[str, Tensor], *, keep_best: bool) -> None:
         self._objective, self._restored = objective, restored
         self.registered: dict[str, Tensor] = {}
+        self.roles = TensorRoles()
         self.optimizers: list[FlatOptimizer] = []
         self._scopes: dict[str, Scope] = {}  # by a tensor's name or an optimizer's prefix
         if saved := self.restored(OBJECTIVE):
@@ -194,9 +197,9 @@ class CheckpointState:
         """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
         return {name.removeprefix(prefix): x for name, x in self._restored.items() if name.startswith(prefix)}
 
-    def register(self, name: str, tensor: Tensor, scope: Scope = "per rank") -> None:
+    def register(self, name: str, tensor: Tensor, scope: Scope = "per rank", role: Role | None = None) -> None:
         """Save `tensor` in every checkpoint, and fill it with its restored value if there is one."""
-        self.add(name, tensor, scope)
+        self.add(name, tensor, scope, role)
         if (saved := self._restored.get(name)) is None:
             return
         if saved.numel() != tensor.numel():
@@ -206,10 +209,14 @@ class CheckpointState:
             )
         tensor.copy_(saved)
 
-    def add(self, name: str, tensor: Tensor, scope: Scope) -> None:
+    def add(self, name: str, tensor: Tensor, scope: Scope, role: Role | None = None) -> None:
         """Save `tensor` in all future checkpoints, without restoring it."""
         self._set_scope(name, scope)
         self.registered[name] = tensor
+        if tensor is self._objective.weights:
+            self.roles.declare(name, "local weights")
+        elif role:
+            self.roles.declare(name, role)
 
     def register_optimizer(self, optimizer: FlatOptimizer, scope: Scope = "per rank") -> None:
         """Save the state of `optimizer` in every checkpoint, and restore it."""
@@ -239,7 +246,7 @@ class CheckpointState:
         assert self.best
         self.best.update()
         # The first snapshot precedes the strategy's broadcast, so only later ones have the scope of the weights.
-        names = [name for name, tensor in self.registered.items() if tensor is self._objective.weights]
+        names = self.roles.list_names("local weights")
         self._set_scope(_BEST + "weights", self._get_scope(names[0]) if names else "per rank")
 
     def get_scopes(self, names: Iterable[str]) -> dict[str, Scope]:

@@ -5,7 +5,6 @@ nothing until its round is committed. So a strategy needs no code for failures. 
 tensors that a member's strategy has declared as replicated.
 """
 
-import re
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -28,10 +27,12 @@ from anabranch.models.flat import to_local
 from anabranch.objectives.base import is_all_finite
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
+from anabranch.strategies.runtime.roles import UPDATE_ARRIVED
+from anabranch.strategies.runtime.task import get_roles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.utils.notices import notice
 
-_COMMON, _BUFFER = re.compile(r"common(\.\d+)?"), "buffer."
+_BUFFER = "buffer."
 _SAMPLES, _MAX_NOT_FINITE = 64, 3
 _MAX_STATE_SIZES, _SLACK_BYTES = 8, 1 << 20  # The largest state is the weights and a user's outer optimizer.
 
@@ -68,6 +69,7 @@ class ElasticGroup:
     def attach(self, task: Any) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state."""
         self._task, self._phase, self._first_step, task.sites = task, REGULAR, task.steps, self
+        self._roles = get_roles(task)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         self.membership.protocol.position = Position(*self._position.flatten().tolist())
         own_bytes = _MAX_STATE_SIZES * task.objective.weights.nbytes + sum(x.nbytes for x in self._get_buffers())
@@ -150,16 +152,18 @@ class ElasticGroup:
 
     def get_common_weights(self, _: object = None) -> Tensor:
         """Return a copy of the weights [P] that all sites have after the last round."""
-        return join_common(self._task.registered).to(self._task.objective.weights.device)
+        return self._roles.join_global_weights(self._task.registered).to(self._task.objective.weights.device)
 
     def save(self, comm: Communicator) -> None:
         """Write a checkpoint of the last committed round, while the next is in flight. `comm` is the site's own."""
         task = self._task
         if self._phase != REGULAR or task.steps == self._first_step:  # There is nothing new to save.
             return
-        owed = {name: x * (x == 1) for name, x in task.registered.items() if name.startswith("owed.")}
+        # The checkpoint leaves out an update in flight, whose round may never be committed.
+        statuses = {name: task.registered[name] for name in self._roles.list_names("update status")}
+        statuses = {name: x.where(x == UPDATE_ARRIVED, 0) for name, x in statuses.items()}
         with self.input_lock, swap_weights(task.objective.weights, self.get_common_weights()):
-            task.save_within_step(comm, owed)
+            task.save_within_step(comm, statuses)
 
     def catch_new_state(self, train: Callable[[], object]) -> TaskState | None:
         """Call `train`. If the site is admitted meanwhile, return the state from which its task must start again."""
@@ -173,7 +177,7 @@ class ElasticGroup:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        [digest] = self.membership.max_over_site(sum(hash_tensors(_list_common(tensors))) % 2**62)
+        [digest] = self.membership.max_over_site(sum(hash_tensors(self._roles.list_global_weights(tensors))) % 2**62)
         return torch.tensor([[[self.membership.protocol.position.origin, steps, digest]]], device="cpu")
 
     def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
@@ -191,9 +195,11 @@ class ElasticGroup:
         state = self._task.state(settle=False)
         local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
-        local = {name: x for name, x in local.items() if not name.startswith(("unsent", "delta."))}
+        for name in self._roles.list_names("residual", "pending update"):
+            local.pop(name, None)
         position = torch.tensor(self.membership.protocol.position, device="cpu").view(1, 1, -1)
-        weights = {} if "weights" in received else {"weights": join_common(received)}
+        missing = [name for name in self._roles.list_names("local weights") if name not in received]
+        weights = {name: self._roles.join_global_weights(received) for name in missing}
         return local | received | weights | {MEMBERSHIP: position}
 
     def _store_position(self) -> None:
@@ -202,27 +208,16 @@ class ElasticGroup:
     def _export(self) -> tuple[int, Mapping[str, Tensor]]:
         state = self._task.state()
         replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
-        if self.membership.settings.is_fixed and "weights" in state.tensors:  # whatever their scope
-            replicated["weights"] = state.tensors["weights"]
-        for name in [name for name in replicated if name.startswith("delta.")]:  # needed only until it is applied
-            if not replicated[name.replace("delta.", "owed.")]:
-                del replicated[name]
+        if self.membership.settings.is_fixed:  # There are no global weights, so the local ones are sent in any scope.
+            replicated |= {name: state.tensors[name] for name in self._roles.list_names("local weights")}
+        for name in self._roles.list_applied_updates(state.tensors):
+            replicated.pop(name, None)
         return state.steps, replicated | {f"{_BUFFER}{n}": x for n, x in enumerate(self._get_buffers())}
 
     def _sample_common(self) -> list[float]:
-        parts = [x[:: len(x) // _SAMPLES + 1].cpu() for x in _list_common(self._task.registered)]
+        parts = [x[:: len(x) // _SAMPLES + 1].cpu() for x in self._roles.list_global_weights(self._task.registered)]
         sample = torch.cat(parts).double().tolist()
         return [*sample[:: len(sample) // _SAMPLES + 1], *[0.0] * _SAMPLES][:_SAMPLES]
-
-
-def _list_common(tensors: Mapping[str, Tensor]) -> list[Tensor]:
-    names = [name for name in tensors if _COMMON.fullmatch(name)]
-    return [tensors[name] for name in sorted(names, key=lambda name: (len(name), name))]
-
-
-def join_common(tensors: Mapping[str, Tensor]) -> Tensor:
-    """Return the common weights [P] in a strategy's state, which may hold them in fragments."""
-    return torch.cat(_list_common(tensors))
 
 
 def _make_divergence_error(subject: str, steps: int) -> DivergedError:

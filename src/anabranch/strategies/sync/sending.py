@@ -30,7 +30,7 @@ from anabranch.strategies.parameter_server.vectors import (
     select_factors,
     sort_factor_slices,
 )
-from anabranch.strategies.registry.declaration import OUTER_OPTIMIZER, Exchange
+from anabranch.strategies.registry.declaration import Exchange
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.types import Batch
@@ -237,9 +237,8 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
 
 def check_runs_on_parts(exchange: Exchange, comm: Communicator) -> None:
     """Raise `UsageError` if the model is split across ranks, but the strategy's `exchange` needs the full model."""
-    is_unused_codec = comm.size == 1 and exchange.needs_full_model == exchange.codec  # one worker sends nothing
-    if exchange.needs_full_model not in ("", OUTER_OPTIMIZER) and not is_unused_codec:
-        check_not_model_parallel(comm, exchange.needs_full_model)
+    if feature := exchange.find_full_model_feature(comm.size):
+        check_not_model_parallel(comm, feature)
 
 
 class Averager:
@@ -299,7 +298,7 @@ class Averager:
         elif comm.size > 1 and len(w) and compress != NONE:  # an empty shard has no buckets
             self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
-            task.keep(name, self._gradual.error)
+            task.keep(name, self._gradual.error, role="residual")
             task.keep(f"worth of {name}", self._step_size, scope="replicated")
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 

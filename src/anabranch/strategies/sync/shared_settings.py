@@ -9,31 +9,38 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Op
+from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import to_local
+from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.utils.option_names import to_standard_name
 
-ELASTIC = ("averaging", "diloco", "streaming-diloco", "bmuf", "slowmo")
-"""The strategies whose sites may fail and join."""
+
+def list_elastic_strategies() -> list[str]:
+    """Return the names of the built-in strategies whose sites may fail and join."""
+    entries = catalogue.CATALOGUE.items()
+    return [name for name, entry in entries if exchange_of(entry.make(DEFAULT_RULE)).sites == "elastic"]
 
 
 def describe_strategy(strategy: Any, option: str, *, may_be_fixed: bool = True) -> dict[str, str]:
     """Return the settings of `strategy` that all sites must share, or raise an error if `option` does not suit it."""
     name = catalogue.name_of(strategy)
-    if name not in (*ELASTIC, *["allreduce"] * may_be_fixed):
-        fixed = ", or allreduce with a fixed number of sites" * may_be_fixed
+    exchange = exchange_of(strategy)
+    if exchange.sites == "none" or (exchange.sites == "fixed" and not may_be_fixed):
+        *others, last = list_elastic_strategies()
+        fixed = ", or allreduce with a fixed number of sites" if may_be_fixed else ""
         raise UsageError(
             f"{flag(option)} does not work with {name or type(strategy).__name__}, which cannot lose or gain a site. "
-            f"Use {', '.join(ELASTIC[:-1])} or {ELASTIC[-1]}{fixed}."
+            f"Use {', '.join(others)} or {last}{fixed}."
         )
-    if getattr(strategy, "every", 1) is None:
+    if exchange.round_length == "epoch":
         raise UsageError(f"{flag(option)} needs rounds of a number of steps, not of an epoch. Set {flag('every')}.")
-    unsupported = {"balance": False, "take_part": 1, "push": "gradients"}
-    if conflicts := [key for key, default in unsupported.items() if getattr(strategy, key, default) != default]:
-        raise UsageError(f"{flag(option)} cannot be combined with {flag(conflicts[0])}. Remove one of them.")
-    if name != "allreduce" and strategy.compress.startswith("powersgd"):
+    if exchange.site_conflict:
+        raise UsageError(f"{flag(option)} cannot be combined with {flag(exchange.site_conflict)}. Remove one of them.")
+    if exchange.sites == "elastic" and parse_powersgd_rank(exchange.codec):
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
     values = {f.name: getattr(strategy, f.name) for f in fields(strategy) if f.name not in ("rule", "offload")}
     options = {to_standard_name(key): "a function" if callable(x) else str(x) for key, x in values.items()}

@@ -20,14 +20,15 @@ from anabranch.models.shard_layout import ShardLayout, find_rows
 from anabranch.models.state import FROZEN, UNTRAINED
 from anabranch.optim.schedules import SCHEDULE_KEYS
 from anabranch.optim.stored import SETTINGS_KEY, locate_state_tensors
+from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES, name_fragment
 from anabranch.utils.notices import notice
 
 _UNSHARDED = re.compile(
-    r"(objective|correction|within the epoch|best\.state|owed)\..*|best\.\d+|worth of .*"
+    r"(objective|correction|within the epoch|best\.state)\..*|best\.\d+|worth of .*"
     r"|parts|round|evaluation intervals|loss by labels|outer settings"
 )
 _FLAT = re.compile(r"(best\.)?weights|common|centre|slow|momentum|sum|squares|unsent")
-_FRAGMENT = re.compile(r"(?:common|unsent|delta)\.(\d+)")
+_FRAGMENT = re.compile(rf"(?:{'|'.join(FRAGMENT_PREFIXES.values())})\.(\d+)")
 _OPTIMIZER = re.compile(r"optimizer\.(\d+)\.(.+)")
 
 
@@ -130,7 +131,7 @@ class _Resharder:
         self._parts, self._old, self._new, self._part, self._is_leader = parts, old, new, part, is_leader
         self._first, self._nearest = parts[0], parts[part if part < len(parts) else 0]
         self._all = range(sum(map(len, old.ranges)))
-        names = takewhile(self._first.__contains__, (f"common.{number}" for number in count()))
+        names = takewhile(self._first.__contains__, (name_fragment("global weights", number) for number in count()))
         sizes = [sum(x.numel() for x in self._collect(name) if x is not None) for name in names]
         fragments = [range(end - size, end) for size, end in zip(sizes, accumulate(sizes), strict=True)]
         self._fragments = fragments if sum(sizes) == len(self._all) else []
@@ -164,10 +165,10 @@ class _Resharder:
         if match := _OPTIMIZER.fullmatch(name):
             is_per_weight = match[2] not in (*SCHEDULE_KEYS, SETTINGS_KEY, "skipped")
             return self._cut(name, pieces, self._get_optimized_span(int(match[1]))) if is_per_weight else nearest
+        if not nearest.is_floating_point():  # counters, statuses, random generators and positions in the data
+            return nearest
         if (match := _FRAGMENT.fullmatch(name)) and int(match[1]) < len(self._fragments):
             return self._cut(name, pieces, self._fragments[int(match[1])])
-        if not nearest.is_floating_point():  # counters, random generators and positions in the data
-            return nearest
         if self._fits(pieces, self._all):
             # If an unknown tensor has this length by chance, `Task.keep` rejects its new length.
             if self._is_leader and not _FLAT.fullmatch(name):

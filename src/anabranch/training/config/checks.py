@@ -13,7 +13,7 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import ADAMS, DECAYING
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
-from anabranch.strategies.registry.declaration import OUTER_OPTIMIZER, Capabilities, capabilities_of
+from anabranch.strategies.registry.declaration import Capabilities, capabilities_of
 from anabranch.strategies.sync.shared_settings import describe_strategy
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import parse_site_part
@@ -388,11 +388,10 @@ def _check_fsdp(config: Config) -> None:
 
 def _check_runs_on_shards(config: Config, strategy: Strategy) -> None:
     """Reject a strategy that needs the full model, also where FSDP is only simulated. The real run would fail."""
-    exchange = capabilities_of(strategy).exchange
-    is_unused_codec = config.layout.workers == 1 and exchange.needs_full_model == exchange.codec
-    if config.parallel.split != 1 and exchange.needs_full_model not in ("", OUTER_OPTIMIZER) and not is_unused_codec:
+    feature = capabilities_of(strategy).exchange.find_full_model_feature(config.layout.workers)
+    if config.parallel.split != 1 and feature:
         raise UsageError(
-            f"{flag('cut', 'fsdp')} cannot be combined with {exchange.needs_full_model}, which needs the full model on "
+            f"{flag('cut', 'fsdp')} cannot be combined with {feature}, which needs the full model on "
             f"each rank. Choose another, or remove {flag('cut')} and {flag('split')}."
         )
 
