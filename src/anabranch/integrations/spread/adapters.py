@@ -1,24 +1,21 @@
 """Adapters that connect a distributed strategy to the user's own training loop, optimizer and `GradScaler`."""
 
-import math
 import sys
 import traceback
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, chain
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor, nn
-from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.base import Communicator, Op
 from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
-from anabranch.models.flat import FlatParameters, is_dtensor, to_local
+from anabranch.models.flat import FlatParameters, is_dtensor
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
@@ -67,7 +64,7 @@ class UserLoop(Objective):
         flat: Flattened parameters.
         optimizer: The user's optimizer.
         sparse: Indices of the parameters whose gradients are expected to be sparse.
-        agree: Function that synchronizes `used` and `overflow` across ranks. None if gradients are not shared.
+        sync_status: Function that synchronizes `used` and `overflow` across ranks. None if gradients are not shared.
         in_place: Whether the strategy may overwrite the loop's gradients, and does not read them after the step.
             Otherwise it gets a copy.
 
@@ -86,11 +83,11 @@ class UserLoop(Objective):
         flat: FlatParameters,
         optimizer: Optimizer,
         sparse: set[int],
-        agree: Callable[[], object] | None,
+        sync_status: Callable[[], object] | None,
         *,
         in_place: bool = False,
     ) -> None:
-        self._flat, self._optimizer, self._sparse, self._agree = flat, optimizer, sparse, agree
+        self._flat, self._optimizer, self._sparse, self._sync_status = flat, optimizer, sparse, sync_status
         self.gradients, self.in_place = FlatGradients(flat), in_place
         self.used = [False] * len(flat.parameters)
         self.average: Callable[[Tensor], None] | None = None
@@ -116,8 +113,8 @@ class UserLoop(Objective):
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
         """Return the flat gradient of shape [P] from the user's backward pass, with zeros for unused parameters."""
-        while self._agree:
-            self._agree()
+        while self._sync_status:
+            self._sync_status()
             if not self.overflow:
                 break
             _wait_for_loop()  # all ranks skip this step, and the strategy never sees it
@@ -313,40 +310,6 @@ class CheckedCommunicator:
         return getattr(self._comm, name)
 
 
-_ATTRIBUTE = "_step_supports_amp_scaling"
-
-
-@dataclass(frozen=True)
-class ScalerStep:
-    """An intercepted call of `GradScaler.step(optimizer)`, before the scaler has inspected the gradients.
-
-    Attributes:
-        fused: Whether the scaler calls `optimizer.step()` even after an overflow, and leaves skipping to the optimizer.
-    """
-
-    scaler: Any
-    optimizer: Optimizer
-    fused: bool
-
-    def unscale(self) -> bool:
-        """Unscale the gradients, unless the loop has done so. Return whether any is infinite or NaN."""
-        state, scale = self._state, self.scaler._scale
-        if state["stage"] is OptState.READY:  # `unscale_` would reject float16 gradients, which fused optimizers take
-            inverse, flag = scale.double().reciprocal().float(), torch.zeros_like(scale)
-            state["found_inf_per_device"] = self.scaler._unscale_grads_(self.optimizer, inverse, flag, self.fused)
-            state["stage"] = OptState.UNSCALED
-        return any(flag.item() for flag in state["found_inf_per_device"].values())
-
-    def report_overflow(self) -> None:
-        """Make the scaler skip this step and lower its scale."""
-        self._state["found_inf_per_device"][self.scaler._scale.device] = torch.ones_like(self.scaler._scale)
-
-    @property
-    def _state(self) -> dict[str, Any]:
-        state: dict[str, Any] = self.scaler._per_optimizer_states[id(self.optimizer)]
-        return state
-
-
 def is_creating_state(optimizer: Optimizer) -> bool:
     """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()`, only to create the state.
 
@@ -355,156 +318,3 @@ def is_creating_state(optimizer: Optimizer) -> bool:
     if optimizer.state or optimizer.param_groups[0].get("lr"):
         return False
     return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))
-
-
-def is_fused(optimizer: Optimizer) -> bool:
-    """Return whether `optimizer` unscales the gradients and skips steps by itself, in place of a `GradScaler`."""
-    return bool(getattr(optimizer, _ATTRIBUTE, False))
-
-
-@contextmanager
-def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) -> Iterator[None]:
-    """Call `hook` whenever a `GradScaler` is about to step `optimizer`.
-
-    A scaler that finds an overflow does not call `optimizer.step()`, so no step hook runs on that rank while the other
-    ranks wait for it. The only thing that `GradScaler.step` always does with an optimizer is to test its attribute
-    `_step_supports_amp_scaling`. This context turns that test into a hook, without changing its result.
-    """
-    previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
-    earlier = flag.hooks if isinstance(flag := previous.get(_ATTRIBUTE), _HookedFlag) else ()
-    setattr(optimizer, _ATTRIBUTE, _HookedFlag((*earlier, hook), value=is_fused(optimizer)))
-    try:
-        yield
-    finally:
-        delattr(optimizer, _ATTRIBUTE)
-        vars(optimizer).update(previous)
-
-
-class _HookedFlag:
-    def __init__(self, hooks: Sequence[Callable[[ScalerStep], None]], *, value: bool) -> None:
-        self.hooks, self._value = hooks, value
-
-    def __bool__(self) -> bool:
-        caller = sys._getframe(1)
-        if caller.f_code.co_name == "step" and isinstance(scaler := caller.f_locals.get("self"), GradScaler):
-            for hook in self.hooks:
-                hook(ScalerStep(scaler, caller.f_locals["optimizer"], self._value))
-        return self._value
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return bool, (self._value,)
-
-
-_SAMPLES_PER_PARAMETER = 16  # elements watched per parameter
-_JUMP_FACTOR = (
-    10  # in multiples of an optimizer step; smaller edits, such as weight clipping, count as part of the update
-)
-
-
-class WeightEditDetector:
-    """A detector for weights that the user loads or overwrites between two optimizer steps.
-
-    A strategy would mistake loaded weights for a huge update, and its outer optimizer would overshoot them. A full copy
-    to compare with would double the memory of the weights, so only a few elements of each parameter are watched.
-
-    Args:
-        flat: Flattened parameters to watch.
-        optimized: The `id` of each parameter that the optimizer updates.
-
-    Attributes:
-        announced: Whether `load_state_dict` has been called since the last `clear`.
-    """
-
-    def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
-        self._flat, device = flat, flat.parameters[0].device
-        starts = accumulate((part.numel() for part in flat.parts), initial=0)
-        samples = [
-            (start + offset, id(p) in optimized)
-            for start, p, part in zip(starts, flat.parameters, flat.parts, strict=False)
-            for offset in _select_samples(part)
-        ]
-        self._indices = torch.tensor([index for index, _ in samples], dtype=torch.int64, device=device)
-        self._optimized = torch.tensor([is_optimized for _, is_optimized in samples], dtype=torch.bool, device=device)
-        self._addresses: list[int] = []  # of the shards that `_views` look into
-        self._views: list[Tensor] = []
-        self._threshold = torch.zeros((), device=device)
-        self._loaded: bool | Tensor = False
-        self.announced = False
-        self.record_baseline()
-
-    @property
-    def loaded(self) -> bool:
-        """Whether weights have been replaced since the last `clear`. Only reading this waits for the device."""
-        self._loaded = bool(self._loaded)
-        return self._loaded
-
-    @loaded.setter
-    def loaded(self, value: bool) -> None:
-        self._loaded = value
-
-    def record_baseline(self) -> None:
-        """Save a sample of the current weights, against which later edits by the user are detected."""
-        self._sample = self._read_sample()
-
-    def record_step(self) -> None:
-        """Calibrate edit detection: a weight change far above this optimizer step's will count as a user edit."""
-        self._threshold = _JUMP_FACTOR * self._find_largest_change()
-
-    def record_exchange(self) -> None:
-        """Record the weights after a synchronization, so that its changes are not mistaken for user edits.
-
-        The detection threshold is raised to cover the change.
-
-        The user's weight clipping may undo that update, which must not count as loading weights.
-        """
-        self._threshold = self._threshold.maximum(2 * self._find_largest_change())
-        self.record_baseline()
-
-    def inspect(self, *, any_size: bool = False) -> None:
-        """Set `self.loaded` if the user has overwritten the weights since the last check.
-
-        Only changes above the detection threshold count, unless `any_size` is true.
-        """
-        if self.announced:
-            self._loaded = self._change().any() | self._loaded
-        else:
-            self._loaded = (self._find_largest_change() > (0 if any_size else self._threshold)) | self._loaded
-        self.record_baseline()
-
-    def clear(self) -> None:
-        """Forget any detected weight edit or `load_state_dict` call."""
-        self.announced = self.loaded = False
-
-    def state(self) -> Tensor:
-        """Return a tensor for checkpoints that holds any detected weight edit and the detection threshold."""
-        return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
-
-    def restore(self, state: Tensor | None) -> None:
-        """Restore weight edit detection from a checkpoint's `state`, or reset it if `state` is None.
-
-        The current weights become the baseline for detecting changes.
-        """
-        announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
-        self.announced, self.loaded = bool(announced), bool(loaded)
-        self._threshold = self._sample.real.new_tensor(threshold)
-        self.record_baseline()
-
-    def _change(self) -> Tensor:
-        return (self._read_sample() - self._sample).abs()
-
-    def _find_largest_change(self) -> Tensor:
-        change = self._change() * self._optimized
-        return change.max() if len(change) else change.new_zeros(())
-
-    def _read_sample(self) -> Tensor:
-        if not self._flat.is_separate:
-            return self._flat.weights[self._indices]
-        shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
-        if (addresses := [x.data_ptr() for x in shards]) != self._addresses:
-            pairs = [(x.detach(), _select_samples(x)) for x in shards]
-            self._addresses, self._views = addresses, [x.as_strided((len(at),), (at.step,)) for x, at in pairs]
-        return torch.cat(self._views).to(self._flat.weights.dtype)
-
-
-def _select_samples(tensor: Tensor) -> range:
-    return range(0, tensor.numel(), tensor.numel() // _SAMPLES_PER_PARAMETER + 1)

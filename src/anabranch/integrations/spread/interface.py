@@ -20,8 +20,9 @@ from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.integrations.spread.arguments import check_examples, check_optimizers, group_parameters, resolve_strategy
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
-from anabranch.integrations.spread.runner import Setup
 from anabranch.integrations.spread.runner_group import RunnerGroup
+from anabranch.integrations.spread.setup import Setup
+from anabranch.integrations.spread.state import check_state, is_replicated
 from anabranch.integrations.spread.wrappers import (
     BufferBroadcast,
     LoadHook,
@@ -320,9 +321,7 @@ class Spread:
     def _describe_sharded_states(self, shards: "ShardGroup") -> list["ShardedState"]:
         from anabranch.integrations.spread.sharded_state import ShardedState
 
-        return [
-            ShardedState(shards, runner, built_in=bool(catalogue.name_of(self.strategy))) for runner in self._runners
-        ]
+        return [ShardedState(shards, runner) for runner in self._runners]
 
     @property
     def rank(self) -> int:
@@ -341,7 +340,7 @@ class Spread:
     @property
     def steps(self) -> int:
         """The number of optimizer steps so far. A site that joins a running job takes over the job's number."""
-        return min(runner.steps for runner in self._runners)
+        return min(runner.task.steps for runner in self._runners)
 
     @property
     def membership_log(self) -> Sequence[Mapping[str, Any]]:
@@ -545,11 +544,11 @@ class Spread:
         runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
         rank, size = header.get("rank", (self.rank, self.size))
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
-            runner.check_state(runner_state)
+            check_state(runner_state, runner.state(), runner.task, built_in=runner.built_in)
             if (
                 (rank, size) != (self.rank, self.size)
                 and not self._elastic_group
-                and not runner.is_replicated(runner_state)
+                and not is_replicated(runner_state, runner.task, built_in=runner.built_in)
             ):
                 raise UsageError(
                     f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
@@ -577,7 +576,7 @@ class Spread:
             self._reshard()
             with default_modes(), torch.no_grad():
                 tensors = self._get_local_tensors()
-                is_edited = [runner.use_local_weights(alone=alone) for runner in self._runners]
+                is_edited = [runner.synchronized.swap_out(runner.edits, alone=alone) for runner in self._runners]
                 is_edited += [tensors.get(name) is not local for name, local in self._swapped[0].items()]
                 if tensors:
                     self._state.load(tensors)

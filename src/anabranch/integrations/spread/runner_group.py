@@ -6,7 +6,9 @@ from functools import reduce
 import torch
 from torch import Tensor, nn
 
-from anabranch.integrations.spread.runner import EDITS, Runner, Setup, keeps_dtype
+from anabranch.integrations.spread.runner import Runner
+from anabranch.integrations.spread.setup import Setup, keeps_dtype
+from anabranch.integrations.spread.state import EDITS
 from anabranch.strategies import Strategy
 
 

@@ -18,8 +18,9 @@ from torch import Tensor
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.runner import EDITS, Runner
+from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.shard_group import ShardGroup, distribute_like
+from anabranch.integrations.spread.state import EDITS
 from anabranch.models.flat import is_dtensor, split_into_views, to_local
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.runtime.task import get_roles
@@ -32,10 +33,10 @@ _SCALARS = ("steps", "worth of ")
 
 
 class ShardedState:
-    """A converter for the state of `runner`, whose strategy may be `built_in`, on the shards of `shard_group`."""
+    """A converter for the state of `runner` between flat tensors and DTensors on the ranks of `shard_group`."""
 
-    def __init__(self, shard_group: ShardGroup, runner: Runner, *, built_in: bool) -> None:
-        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, shard_group.mesh, built_in
+    def __init__(self, shard_group: ShardGroup, runner: Runner) -> None:
+        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, shard_group.mesh, runner.built_in
         names = {id(p): _WRAPPERS.sub("", name) for name, p in shard_group.module.named_parameters()}
         self._names = [names[id(p)] for p in self._flat.parameters]
         ranks = self._mesh.mesh.flatten().tolist()

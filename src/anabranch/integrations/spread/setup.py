@@ -1,0 +1,118 @@
+"""What a `Runner` is built from: the settings of a `spread` call, and the flat form of an optimizer's parameters."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import NONE
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.adapters import find_cudnn_parameters
+from anabranch.integrations.spread.wrappers import BufferBroadcast
+from anabranch.models.flat import FlatParameters
+from anabranch.strategies import Strategy
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.sync.overlap import does_overlap_pay
+from anabranch.utils.fields import DefaultFalse
+
+if TYPE_CHECKING:
+    from anabranch.integrations.spread.early_mean import EarlyMean
+    from anabranch.integrations.spread.shard_group import ShardGroup
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The module, communicator and settings that are shared by all optimizers passed to one `spread` call.
+
+    Attributes:
+        guard: Context manager that wraps each hook and reports its errors to the other ranks.
+        shard_group: The ranks that hold the other shards of the module, or None if it is not sharded.
+        elastic_group: The other sites, if those may fail and join. `comm` then has only this rank.
+    """
+
+    module: nn.Module
+    optimizers: Sequence[Optimizer]
+    comm: Communicator
+    steps_per_epoch: int | None
+    buffers: BufferBroadcast
+    guard: Callable[[], AbstractContextManager[None]]
+    examples: int | None = None
+    shard_group: "ShardGroup | None" = None
+    elastic_group: "ElasticGroup | None" = None
+
+
+def is_stateless(strategy: Strategy) -> bool:
+    """Return whether `strategy` only averages uncompressed gradients, and so has no state besides the weights."""
+    capabilities = capabilities_of(strategy)
+    return capabilities.averages_gradients and capabilities.exchange.codec == NONE
+
+
+def keeps_dtype(strategy: Strategy, comm: Communicator, device: torch.device) -> bool:
+    """Return whether `strategy` only has NCCL average the gradients, and so needs no float32 copy of the weights."""
+    uses_nccl = device.type == getattr(comm, "reduces_on", None)
+    return bool(catalogue.name_of(strategy)) and is_stateless(strategy) and uses_nccl
+
+
+def flatten_parameters(
+    setup: Setup, parameters: list[nn.Parameter], strategy: Strategy
+) -> tuple[FlatParameters, Strategy]:
+    """Return the flat form of `parameters`, and `strategy` without its `offload` option if that form carries it out."""
+    device = parameters[0].device
+    # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
+    is_half = any(p.itemsize < torch.float32.itemsize for p in parameters)
+    offloads = bool(catalogue.name_of(strategy)) and getattr(strategy, "offload", None) is True
+    on_host = is_half and device.type == "cuda" and offloads
+    flat = FlatParameters(
+        parameters,
+        master=True,
+        keeps_half=keeps_dtype(strategy, setup.comm, device),
+        fixed=find_cudnn_parameters(setup.module, parameters),
+        on_host=on_host,
+    )
+    return flat, replace(cast(Any, strategy), offload=False) if on_host else strategy
+
+
+def take_over_overlap(
+    setup: Setup, flat: FlatParameters, comm: Communicator, strategy: Strategy
+) -> tuple["EarlyMean | None", Strategy]:
+    """Return the mean that "allreduce" should start during the backward pass, and `strategy` without that option.
+
+    The mean is None if the gradients are better sent at the step. Collective.
+    """
+    options = cast(Any, strategy)
+    early = None
+    if catalogue.name_of(strategy) == "allreduce" and is_stateless(strategy) and not flat.is_sharded:
+        strategy = replace(options, overlap=False)
+        is_default = isinstance(options.overlap, DefaultFalse)
+        if comm.size > 1 and (does_overlap_pay(flat.weights, comm) if is_default else options.overlap):
+            from anabranch.integrations.spread.early_mean import EarlyMean
+
+            early = EarlyMean(flat, comm, setup.guard)
+    if getattr(strategy, "overlap", False):
+        raise UsageError("overlap=True does not work with a sharded module, whose gradients FSDP owns. Remove it.")
+    return early, strategy
+
+
+def check_parameters(module: nn.Module, optimizers: Sequence[Optimizer], known: set[int], *, has_loaded: bool) -> None:
+    """Raise a `UsageError` if the trained parameters are no longer those whose `id` is in `known`.
+
+    `has_loaded` tells whether the module has just loaded a state dict, which can replace its parameters.
+    """
+    optimized = (p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
+    if any(p.requires_grad and id(p) not in known for p in optimized):
+        raise UsageError(
+            "A parameter was unfrozen or added after spread was called, so it would not be synchronized. Call "
+            "finish(), and then call spread again."
+        )
+    if has_loaded and not known <= {id(p) for p in module.parameters()}:
+        raise UsageError(
+            "load_state_dict has replaced parameters that the optimizer holds. Load without assign=True, or before "
+            "creating the optimizer."
+        )

@@ -1,0 +1,114 @@
+"""The swap of a rank's own weights for the synchronized ones, which `Spread.synchronized` makes and undoes."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from anabranch.integrations.spread.adapters import UserLoopTask
+from anabranch.integrations.spread.replicas import Replicas
+from anabranch.integrations.spread.status import GroupStatus
+from anabranch.integrations.spread.weight_edits import WeightEditDetector
+from anabranch.models.flat import FlatParameters, split_into_views
+
+_ROUNDING = 1e-6  # a relative change that is not an edit, such as that from merging and unmerging an adapter
+
+
+class _SwappedWeights(NamedTuple):
+    """Host copies of a rank's own weights [P], and of the synchronized ones that the module has in their place."""
+
+    local: Tensor
+    synchronized: Tensor
+
+
+class SynchronizedWeights:
+    """A switch between this rank's own values of the parameters `flat` and the values that all `replicas` share.
+
+    Attributes:
+        is_active: Whether the module has the synchronized weights.
+    """
+
+    def __init__(self, flat: FlatParameters, replicas: Replicas) -> None:
+        self._flat = flat
+        self._replicas = replicas
+        self._swapped: _SwappedWeights | None = None  # None if the two sets of weights are equal
+        self.is_active = False
+
+    def swap_in(self, task: UserLoopTask, status: GroupStatus) -> None:
+        """Give the module the weights with which the strategy of `task` would end now. Collective.
+
+        If `status` shows that all ranks have loaded weights, the module gets the mean of those.
+        """
+        self.is_active = True
+        weights = self._flat.weights
+        asks_strategy = task.has_final_weights and not (status.any_loaded and status.all_loaded)
+        if not (asks_strategy or self._replicas.differ(weights)):
+            return
+        local = copy_to_host(weights)
+        if asks_strategy:
+            task.load_final_weights(self._replicas.comm)
+        else:
+            self._replicas.comm.allreduce(weights, "mean")
+        synchronized = copy_to_host(weights)
+        if self._replicas.any_shard(not torch.equal(synchronized, local)):
+            self._swapped = _SwappedWeights(local, synchronized)
+            self._flat.push()
+
+    def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> bool:
+        """Give the module this rank's own weights back, and return False.
+
+        If the user has changed the synchronized weights, keep those, record that in `edits`, and return True. This is
+        collective among the shards of a module, unless the rank is `alone` because it has raised an exception.
+        """
+        swapped = self._swapped
+        self._swapped = None
+        self.is_active = False
+        is_edited = swapped is not None and self._differs_from(swapped.synchronized)
+        if not alone:
+            is_edited = self._replicas.any_shard(is_edited)
+        if is_edited:
+            edits.announced = True
+        elif swapped:
+            self._replace_weights(swapped.local)
+        return is_edited
+
+    @contextmanager
+    def swapped_out(self, edits: WeightEditDetector) -> Iterator[None]:
+        """Do what `swap_out` does, but only for the duration of the context, and without communicating."""
+        if self._swapped is None:
+            yield
+        elif self._differs_from(self._swapped.synchronized):
+            edits.announced = True
+            yield
+        else:
+            synchronized = self._replace_weights(self._swapped.local)
+            try:
+                yield
+            finally:
+                self._replace_weights(synchronized)
+
+    def _differs_from(self, weights: Tensor) -> bool:
+        """Return whether any parameter differs from its part of `weights` [P] by more than rounding errors."""
+        self._flat.pull(freeze=False)
+        parameters = self._flat.parameters
+        return any(
+            (new.cpu() - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
+            for p, new, old in zip(parameters, self._flat.parts, split_into_views(weights, parameters), strict=True)
+        )
+
+    def _replace_weights(self, weights: Tensor) -> Tensor:
+        """Put `weights` [P] into the module, and return a host copy of the weights that it had."""
+        self._flat.pull(freeze=False)
+        previous = copy_to_host(self._flat.weights)
+        self._flat.weights.copy_(weights)
+        self._flat.push()
+        return previous
+
+
+def copy_to_host(x: Tensor) -> Tensor:
+    """Return a copy of `x` in host memory."""
+    if not x.is_cpu and x.dim() == 1 and x.stride() == (0,):  # A copy would first expand it on the device.
+        return x[:1].cpu().expand_as(x).clone()
+    return x.to("cpu", copy=True)
