@@ -54,7 +54,7 @@ from anabranch.training.inspection.own_loss import choose_loss, find_columns, wa
 from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.old_widths import match_model_width
 from anabranch.training.plans import strategy_factory
-from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
+from anabranch.training.resolve import accepts_any_scale, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
 from anabranch.types import Batch
@@ -69,7 +69,7 @@ def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = 
     They are left unscaled if the module uses them as ids, as an embedding does, or if it can learn from inputs of any
     magnitude. A notice tells the user when they are scaled.
     """
-    if any(isinstance(submodule, SCALE_INSENSITIVE_MODULES) for submodule in module.modules()):
+    if accepts_any_scale(module):
         return False
     rows = np.linspace(0, len(x) - 1, min(_SAMPLE_ROWS, len(x))).astype(np.int64)
     if isinstance(x, LazyArray) and not isinstance(x.source, ArraySource):

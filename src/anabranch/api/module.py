@@ -9,7 +9,6 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.api.spill import spilled
 from anabranch.errors import DivergedError, UsageError
@@ -23,6 +22,13 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import WithLoss, get_module_name
 from anabranch.objectives.sharing import broadcast_module as broadcast_module  # deprecated import path
 from anabranch.utils.copy_on_write import can_share, get_address, is_copy_on_write, is_identical, lazy_clone
+from anabranch.utils.torch_compat import (
+    call_after_backward_pass,
+    get_buffer_table,
+    get_parameter_table,
+    tree_leaves,
+    tree_map_only,
+)
 
 _HALF = {torch.float16, torch.bfloat16}
 
@@ -73,7 +79,7 @@ class _Forward:
         self._slots: list[tuple[Any, str, torch.dtype]] = [
             (table, name, tensor.dtype)
             for part in module.modules()
-            for table in (part._parameters, part._buffers)
+            for table in (get_parameter_table(part), get_buffer_table(part))
             for name, tensor in table.items()
             if tensor is not None and tensor.is_floating_point()
         ]
@@ -134,7 +140,7 @@ class _Forward:
         if not self._displaced:
             self._displaced = [table[name] for table, name, _ in self._slots]
             self._assign(casts)
-            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+            call_after_backward_pass(self._end_backward)
 
     def _end_backward(self) -> None:
         self._assign(self._displaced)

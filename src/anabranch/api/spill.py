@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO
 
-import torch
 from torch import Tensor
 
 from anabranch.utils.copy_on_write import can_share, is_copy_on_write
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES
+from anabranch.utils.torch_compat import count_storage_references, get_storage_id
 
 
 @contextmanager
@@ -33,8 +33,7 @@ def spilled(tensors: Sequence[Tensor]) -> Iterator[None]:
 def _is_movable(x: Tensor) -> bool:
     if not (x.is_cpu and can_share(x) and x.is_contiguous()) or is_copy_on_write(x):
         return False
-    storage = x.untyped_storage()
-    return torch._C._storage_Use_Count(storage._cdata) == 2  # `x` and `storage`
+    return count_storage_references(get_storage_id(x)) == 2  # `x` and the storage object that Python keeps for it
 
 
 def _view_memory(x: Tensor) -> memoryview:

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.data import Dataset, Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -19,6 +18,7 @@ from anabranch.training.inspection.model_checks import preserving_module_and_rng
 from anabranch.types import Batch
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import tree_leaves, tree_map_only
 
 _BROADCAST_WARNING = "Using a target size"
 """The start of the warning that torch emits when a loss broadcasts the targets against the outputs."""

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import Annotated
 
 import tyro
-from torch._C._distributed_c10d import TCPStore
+from torch.distributed import TCPStore
 
 from anabranch.comm.membership.job import Job, get_name, get_site
 from anabranch.comm.membership.store_client import Coordinator, Heartbeat, StoreClient

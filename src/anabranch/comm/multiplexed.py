@@ -20,6 +20,7 @@ from anabranch.comm.simulated.scheduler import Scheduler
 from anabranch.comm.tensors import all_gather_object
 from anabranch.errors import Interrupted, ReceiveTimeout, Unsupported, flag
 from anabranch.seeding import derive_seed
+from anabranch.utils.torch_compat import get_backward_pass_id
 
 _HEADER, _CONTENT, _SUM = range(3)  # Message tags between processes.
 _CHUNK = 1 << 16  # Elements per chunk of a pipelined sum: one chunk is forwarded while the next is added.
@@ -112,7 +113,7 @@ class Multiplexer:
         with suppress(ReceiveTimeout):
             while self.processes.size > 1:
                 self._receive_remote(0.0)
-        if torch._C._current_graph_task_id() < 0:  # A backward pass must end before another rank begins one.
+        if get_backward_pass_id() < 0:  # A backward pass must end before another rank begins one.
             self.scheduler.elapse(self.scheduler.coroutines[rank - self.ranks.start], 0.0)
 
     def flush(self) -> None:

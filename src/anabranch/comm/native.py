@@ -9,7 +9,7 @@ from typing import Literal, Protocol, Self, runtime_checkable
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import ProcessGroup, Work
+from torch.distributed import ProcessGroup, Work
 
 from anabranch.comm import base, checks
 from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple, Protocol, Self, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore, Work
+from torch.distributed import PrefixStore, Store, TCPStore, Work
 
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.comm.torch.group import GLOO_TIMEOUT, LOOPBACK, has_backend
+from anabranch.utils.torch_compat import get_backend, set_timeout, start_as_one_operation
 
 
 class DeviceGroup(Protocol):
@@ -61,7 +62,7 @@ def _identify_gpu(device: torch.device) -> str:
 def _make_nccl_group(store: Store, rank: int, size: int) -> DeviceGroup:
     nccl: Any = dist.ProcessGroupNCCL
     options = nccl.Options()
-    options._timeout = GLOO_TIMEOUT  # By default, a rank is killed after waiting ten minutes for rank 0's evaluation.
+    set_timeout(options, GLOO_TIMEOUT)  # By default, a rank is killed after ten minutes of waiting for rank 0.
     group: DeviceGroup = nccl(store, rank, size, options)
     return group
 
@@ -140,14 +141,16 @@ def start_messages(
     group: Any, device: torch.device, rank: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
 ) -> Work:
     """Start sends and receives as one operation of NCCL, as `batch_isend_irecv` does for a registered group."""
-    backend: Any = group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
-    backend._start_coalescing()
-    for peer in sorted({*sends, *receives}):  # Both ranks of a pair list its two messages in the same order.
-        calls = [(backend.send, sends.get(peer)), (backend.recv, receives.get(peer))]
-        for call, x in calls if rank < peer else reversed(calls):
-            if x is not None:
-                call([x], peer, 0)
-    work: Work = backend._end_coalescing()
+    backend = get_backend(group, device) if isinstance(group, dist.ProcessGroup) else group
+
+    def start_each() -> None:
+        for peer in sorted({*sends, *receives}):  # Both ranks of a pair list its two messages in the same order.
+            calls = [(backend.send, sends.get(peer)), (backend.recv, receives.get(peer))]
+            for call, x in calls if rank < peer else reversed(calls):
+                if x is not None:
+                    call([x], peer, 0)
+
+    work: Work = start_as_one_operation(backend, start_each)
     return work
 
 

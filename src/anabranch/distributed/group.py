@@ -7,8 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Store
-from torch.distributed import ProcessGroup, ReduceOp, Work
+from torch.distributed import ProcessGroup, ReduceOp, Store, Work
 
 from anabranch.comm.checks import describe_tensor
 from anabranch.comm.mpi import MpiCommunicator

@@ -19,6 +19,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences
 from anabranch.comm.torch.group import get_timeout
 from anabranch.errors import UsageError
+from anabranch.integrations.compat import broadcast_ddp_buffers, has_comm_hook, set_ddp_group
 from anabranch.integrations.spread.connection import open_spread_session
 from anabranch.models.frozen import compute_digest
 from anabranch.models.state import ModuleState
@@ -54,19 +55,19 @@ class DDPSite:
             wrapper: Any
             for wrapper in self.wrappers if len(self.layout) > 1 else ():
                 # A hook has its own process group, by default the whole world, and DDP cannot replace a hook.
-                if wrapper._get_ddp_logging_data().get("comm_hook"):
+                if has_comm_hook(wrapper):
                     _reject_hook()
                 wrapper.register_comm_hook = _reject_hook
                 undo.callback(delattr, wrapper, "register_comm_hook")
-                undo.callback(wrapper._update_process_group, wrapper.process_group)
-                wrapper._update_process_group(self.group)
+                undo.callback(set_ddp_group, wrapper, wrapper.process_group)
+                set_ddp_group(wrapper, self.group)
             yield
 
     def share_buffers(self) -> None:
         """Broadcast the buffers of the site's first rank now, instead of in DDP's next forward pass."""
         for wrapper in self.wrappers:
             if wrapper.broadcast_buffers and wrapper.modules_buffers:
-                wrapper._sync_buffers()  # type: ignore[no-untyped-call]
+                broadcast_ddp_buffers(wrapper)
 
     @torch.no_grad()
     def share_module(self, module: nn.Module) -> None:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
+from anabranch.integrations.compat import find_averaged_model
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.notices import notice
@@ -142,7 +143,7 @@ def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
 def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
     """Give all ranks the mean of the averaged models that Lightning's own callbacks add to a checkpoint."""
     for callback in trainer.callbacks:
-        if isinstance(average := getattr(callback, "_average_model", None), nn.Module):
+        if (average := find_averaged_model(callback)) is not None:
             attachment.average_parameters(average)
 
 

@@ -16,6 +16,13 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
 
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, check_not_sharded
+from anabranch.integrations.compat import (
+    LOAD_BEST_MODEL,
+    LOG_SAVE_EVALUATE,
+    RUN_EPOCH,
+    SAVE_CHECKPOINT,
+    get_output_folder,
+)
 from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.registry.declaration import capabilities_of
@@ -90,9 +97,9 @@ class SpreadCallback(TrainerCallback):
         attachment.wrap(trainer, "predict", attachment.synchronized)
         attachment.wrap(trainer, "save_model", attachment.synchronized)
         saving = _Saving(attachment, trainer, trial)
-        attachment.wrap(trainer, "_maybe_log_save_evaluate", saving.calling_hooks)
-        attachment.wrap(trainer, "_save_checkpoint", saving.writing)
-        attachment.wrap(trainer, "_load_best_model", partial(_finishing_first, attachment))
+        attachment.wrap(trainer, LOG_SAVE_EVALUATE, saving.calling_hooks)
+        attachment.wrap(trainer, SAVE_CHECKPOINT, saving.writing)
+        attachment.wrap(trainer, LOAD_BEST_MODEL, partial(_finishing_first, attachment))
         attachment.finish_in(trainer.callback_handler, "on_train_end")
         capabilities = capabilities_of(replica.strategy)
         if capabilities.averages_gradients:
@@ -124,10 +131,10 @@ def _find_training_call() -> tuple[Any, str | None, Any]:
 
 def _follow_job(attachment: Attachment, trainer: Any) -> None:
     """Make `trainer` skip the steps, with their batches and learning rates, that the job took without this site."""
-    if not hasattr(trainer, "_run_epoch"):
+    if not hasattr(trainer, RUN_EPOCH):
         attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
         raise error
-    run_epoch, get_batch_samples, replica = trainer._run_epoch, trainer.get_batch_samples, attachment.replica
+    run_epoch, get_batch_samples, replica = getattr(trainer, RUN_EPOCH), trainer.get_batch_samples, attachment.replica
 
     def skip(steps: int) -> None:
         with warnings.catch_warnings(action="ignore"):  # torch expects a step of the optimizer in between
@@ -150,7 +157,7 @@ def _follow_job(attachment: Attachment, trainer: Any) -> None:
         skip(1)
         return [], None
 
-    attachment.replace(trainer, "_run_epoch", run_or_skip_epoch)
+    attachment.replace(trainer, RUN_EPOCH, run_or_skip_epoch)
     attachment.replace(trainer, "get_batch_samples", get_or_skip_batches)
 
 
@@ -185,7 +192,7 @@ class _Saving:
 
     def _write_state(self) -> None:
         attachment, trainer = self._attachment, self._trainer
-        folder = Path(trainer._get_output_dir(self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        folder = Path(get_output_folder(trainer, self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
         try:
             content = attachment.serialize()
             with attachment.connect() as comm:

@@ -37,7 +37,7 @@ def compiling(module: nn.Module) -> Iterator[bool]:
 
 
 def _call_compiled(compiled: Callable[..., Any], eager: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    from torch._dynamo.exc import BackendCompilerFailed
+    from anabranch.utils.torch_compat import BackendCompilerFailed
 
     if not torch.is_grad_enabled():  # An evaluation is too short to repay compiling again.
         return eager(*args, **kwargs)

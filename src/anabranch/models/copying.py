@@ -13,11 +13,9 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from anabranch.utils.torch_compat import iter_gradient_hooks
+
 T = TypeVar("T")
-_GRADIENT_HOOKS = {
-    "_backward_hooks": "register_hook",
-    "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook",
-}
 
 
 def copy_module(module: nn.Module, companion: T, memo: dict[int, Any]) -> tuple[nn.Module, T]:
@@ -42,9 +40,10 @@ def copy_module(module: nn.Module, companion: T, memo: dict[int, Any]) -> tuple[
     for (_, old), new in pairs:
         if not new.is_leaf:  # TorchScript copies parameters with a graph.
             new.detach_().requires_grad_(old.requires_grad)
-        for table, register in _GRADIENT_HOOKS.items() if new.requires_grad and not new.is_meta else ():
-            if not getattr(new, table, None):  # `deepcopy` leaves them out.
-                for hook in (getattr(old, table, None) or {}).values():
+        if new.requires_grad and not new.is_meta:
+            copied_kinds = {register for register, _ in iter_gradient_hooks(new)}
+            for register, hook in list(iter_gradient_hooks(old)):
+                if register not in copied_kinds:  # `deepcopy` leaves them out.
                     getattr(new, register)(rebinder.rebind(hook))
     return copied, rebinder.rebind(companion)
 

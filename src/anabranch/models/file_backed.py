@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from anabranch.errors import AnabranchError
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import allocate_file_backed
+from anabranch.utils.torch_compat import TorchDispatchMode, list_aliased_results
 
 _MIN_BYTES = 2**20  # Smaller tensors are not worth a file.
 _LOAD_IN_ONE_THREAD = "HF_DEACTIVATE_ASYNC_LOAD"  # A dispatch mode does not see the threads of transformers.
@@ -42,7 +42,7 @@ class _FileAllocation(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if not (self._has_room and _is_large(result)) or any(x.alias_info for x in func._schema.returns):
+        if not (self._has_room and _is_large(result)) or any(list_aliased_results(func)):
             return result
         try:
             memory = allocate_file_backed(result.numel(), result.dtype, self._folder)

@@ -12,21 +12,9 @@ from torch.nn.parameter import is_lazy
 
 from anabranch.errors import UsageError
 from anabranch.utils.copy_on_write import get_address, is_copy_on_write
+from anabranch.utils.torch_compat import get_storage_id, is_dtensor, to_local
 
 _ALIGNMENT = 16  # bytes
-
-
-def to_local(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of a DTensor, without copying it. Any other tensor is returned as it is.
-
-    Do not keep the result: FSDP replaces a shard when it pads it.
-    """
-    return getattr(tensor, "_local_tensor", tensor)  # importing `DTensor` takes half a second
-
-
-def is_dtensor(tensor: Tensor) -> bool:
-    """Return whether `tensor` is distributed over a device mesh, as by FSDP2 or tensor parallelism."""
-    return hasattr(tensor, "_local_tensor")
 
 
 @dataclass(frozen=True)
@@ -62,7 +50,7 @@ def find_aliases(tensors: Sequence[Tensor]) -> list[Alias]:
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta and tensor.numel()
     ]
     # Copy-on-write copies have the same address without being tied, but their storages differ.
-    groups = {i: tensors[i].untyped_storage()._cdata if is_copy_on_write(tensors[i]) else 0 for *_, i in spans}
+    groups = {i: get_storage_id(tensors[i]) if is_copy_on_write(tensors[i]) else 0 for *_, i in spans}
     # An owner sorts before its aliases.
     spans.sort(key=lambda span: (groups[span[2]], span[0], -span[1], not tensors[span[2]].is_contiguous()))
     aliases, owner_start, owner_end, owner = [], 0, 0, 0

@@ -16,14 +16,21 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_map_only
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.blocks import find_blocks
-from anabranch.models.flat import to_local
 from anabranch.models.meta import copy_without_weights, replace_parameters
 from anabranch.models.shard_layout import ShardedNetwork, ShardLayout, find_rows
+from anabranch.utils.torch_compat import (
+    get_buffer_table,
+    is_persistent,
+    is_view,
+    share_buffers,
+    share_children_and_parameters,
+    to_local,
+    tree_map_only,
+)
 
 _RELEASE = -1  # in place of the number of a unit: the first process needs the others no longer
 
@@ -75,12 +82,9 @@ class FullyShardedNetwork(ShardedNetwork):
         module.to(device)  # This makes FSDP look at the memory of its shards again.
         replace_parameters(twin, lambda name, p: nn.Parameter(views[name]) if p.requires_grad else None)
         self._pairs = list(zip([self, *list(twin.modules())[1:]], module.modules(), strict=True))
-        self._modules, self._parameters = twin._modules, twin._parameters
+        share_children_and_parameters(self, twin)
         for local_part, sharded_part in self._pairs:
-            local_part._buffers, local_part._non_persistent_buffers_set = (
-                sharded_part._buffers,
-                sharded_part._non_persistent_buffers_set,
-            )
+            share_buffers(local_part, sharded_part)
         self.training = module.training
         self.forward = wraps(module.forward)(partial(self._forward))  # The signature tells where the labels go.
 
@@ -98,7 +102,7 @@ class FullyShardedNetwork(ShardedNetwork):
             f"{path}.{name}".lstrip("."): buffer
             for path, part in self.named_modules()
             for name, buffer in part.named_buffers(recurse=False)
-            if name not in part._non_persistent_buffers_set
+            if is_persistent(part, name)
         }
 
     def train(self, mode: bool = True) -> Self:
@@ -150,7 +154,7 @@ class FullyShardedNetwork(ShardedNetwork):
         for name, buffer in self.named_buffers(remove_duplicate=False) if full is not None else ():
             path, _, attribute = name.rpartition(".")
             device = next(iter(targets.values())).device
-            cast(nn.Module, full).get_submodule(path)._buffers[attribute] = buffer.to(device, copy=True)
+            get_buffer_table(cast(nn.Module, full).get_submodule(path))[attribute] = buffer.to(device, copy=True)
 
     def _forward(self, *args: Any, **kwargs: Any) -> Any:
         self._push()
@@ -212,7 +216,7 @@ class FullyShardedNetwork(ShardedNetwork):
 
 
 def _copy_if_view(x: Tensor) -> Tensor:
-    return x.clone() if x.requires_grad and x._is_view() else x
+    return x.clone() if x.requires_grad and is_view(x) else x
 
 
 def _is_sharded(unit: nn.Module) -> bool:
@@ -238,10 +242,10 @@ def _flatten_shards(parameters: list[DTensor]) -> list[Tensor]:
 
 def _allocate(module: nn.Module, device: torch.device) -> None:
     """Allocate the shards of `module` on `device`, and move its buffers there."""
-    buffers = [(part, dict(part._buffers)) for part in module.modules()]
+    buffers = [(part, dict(get_buffer_table(part))) for part in module.modules()]
     module.to_empty(device=device)
     for part, named in buffers:
-        part._buffers.update({name: x.to(device) for name, x in named.items() if x is not None})
+        get_buffer_table(part).update({name: x.to(device) for name, x in named.items() if x is not None})
 
 
 _UNSHARDABLE: dict[str, Callable[[nn.Module], bool]] = {

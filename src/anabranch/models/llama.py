@@ -133,7 +133,7 @@ class _Attention(nn.Module):
     def forward(self, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         projections = self.q_proj, self.k_proj, self.v_proj
         q, k, v = (project(x).unflatten(2, (-1, self.head_size)).transpose(1, 2) for project in projections)
-        if "q_norm" in self._modules:  # Autocast leaves the gains in float32, and the norm needs one precision.
+        if hasattr(self, "q_norm"):  # Autocast leaves the gains in float32, and the norm needs one precision.
             q, k = (norm(x.to(norm.weight.dtype)).to(x.dtype) for norm, x in ((self.q_norm, q), (self.k_norm, k)))
         q, k = _rotate(q, cos, sin), _rotate(k, cos, sin)
         if self.group_size > 1:  # Not every fused kernel takes `enable_gqa`, and the fallback stores the scores.

@@ -7,11 +7,10 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.models.copying import copy_module
 from anabranch.types import Batch
+from anabranch.utils.torch_compat import TorchDispatchMode, get_parameter_table, tree_leaves, tree_map_only
 
 T = TypeVar("T")
 _MAX_REAL_VALUES = 2**24  # Larger masks and indices are not worth their memory.
@@ -78,7 +77,8 @@ def replace_parameters(module: nn.Module, replace: Callable[[str, nn.Parameter],
     """Put `replace(name, parameter)` in the place of each parameter of `module`, in order. Tied ones stay tied."""
     replacements = {parameter: replace(name, parameter) for name, parameter in module.named_parameters()}
     for part in module.modules():
-        part._parameters.update({name: replacements[p] for name, p in part._parameters.items() if p is not None})
+        table = get_parameter_table(part)
+        table.update({name: replacements[p] for name, p in table.items() if p is not None})
 
 
 def _to_meta(parameter: Tensor) -> nn.Parameter:

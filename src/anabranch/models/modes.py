@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from anabranch.seeding import private_generators
+from anabranch.utils.torch_compat import is_compiler_wrapper, iter_gradient_hooks, list_module_hooks
 
 
 def fixed_noise(network: nn.Module) -> AbstractContextManager[None]:
@@ -60,8 +61,7 @@ def eval_mode(network: nn.Module) -> Iterator[None]:
 
 def has_hooks(module: nn.Module) -> bool:
     """Return whether `module` itself has hooks or a replaced `forward`. Submodules are not checked."""
-    hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
-    return any(hooks) or has_gradient_hooks(module) or _has_replaced_forward(module)
+    return bool(list_module_hooks(module)) or has_gradient_hooks(module) or _has_replaced_forward(module)
 
 
 def _has_replaced_forward(module: nn.Module) -> bool:
@@ -73,11 +73,9 @@ def _has_replaced_forward(module: nn.Module) -> bool:
 
 
 def _keeps_function(wrapper: object) -> bool:
-    home = getattr(wrapper, "__globals__", {}).get("__name__", "")
-    return home.startswith("torch._dynamo.") or hasattr(type(wrapper), "keeps_function")
+    return is_compiler_wrapper(wrapper) or hasattr(type(wrapper), "keeps_function")
 
 
 def has_gradient_hooks(module: nn.Module) -> bool:
     """Return whether a direct parameter of `module` has a gradient hook."""
-    hooks = [(p._backward_hooks, p._post_accumulate_grad_hooks) for p in module.parameters(recurse=False)]
-    return any(any(pair) for pair in hooks)
+    return any(any(iter_gradient_hooks(p)) for p in module.parameters(recurse=False))

@@ -9,9 +9,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
+
+from anabranch.utils.torch_compat import (
+    TorchDispatchMode,
+    get_next_node_number,
+    get_running_node_number,
+    get_storage_id,
+    tree_leaves,
+)
 
 BYTES_PER_VALUE = 2
 """Size of a floating-point activation in all profiles, as in 16-bit training. Scale the bytes for other dtypes."""
@@ -138,14 +144,14 @@ class OperationCounter(TorchDispatchMode):
     ) -> None:
         """Add one operation. `reads` replaces `inputs` in the memory traffic."""
         if self.is_backward:
-            node: Any = torch._C._current_autograd_node()
-            number = bisect_right(self._first_nodes, node._sequence_nr()) - 1 if node is not None else -1
+            node = get_running_node_number()
+            number = bisect_right(self._first_nodes, node) - 1 if node is not None else -1
             self.layers[number].backward_flops += flops
             return
         for tensor in inputs:
             if id(tensor) in self.unused:
                 self._add_parameter(*self.unused.pop(id(tensor)))
-        self._next_node = torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
+        self._next_node = get_next_node_number()
         if outputs:
             layer = self.layers[-1]
             layer.forward_flops += flops
@@ -187,4 +193,4 @@ def _get_value_size(tensor: Tensor) -> int:
 
 def _get_storage_id(tensor: Tensor) -> int:
     """Return a number that a tensor shares with its views. Meta tensors have no address to compare."""
-    return tensor.untyped_storage()._cdata if tensor.layout is torch.strided else id(tensor)
+    return get_storage_id(tensor) if tensor.layout is torch.strided else id(tensor)

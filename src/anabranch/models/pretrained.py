@@ -19,6 +19,7 @@ from anabranch.models.modes import eval_mode
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import read_tensor_file
+from anabranch.utils.torch_compat import reset_kernels
 
 HF_INSTALL_COMMAND = "pip install 'anabranch[hf]'"
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -90,7 +91,7 @@ def load_config(name: str) -> Any:
     if getattr(config, "quantization_config", None):
         raise UsageError(f"hf:{name} is quantized, so its weights cannot be trained. Use the unquantized model.")
     # These settings can name kernels on the hub, which transformers would download and run.
-    config._attn_implementation = config._experts_implementation = None
+    reset_kernels(config)
     return config
 
 

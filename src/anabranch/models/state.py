@@ -14,9 +14,10 @@ from torch import Tensor, nn
 from anabranch.comm.tensors import hash_on_device
 from anabranch.errors import UsageError
 from anabranch.models import extra_state
-from anabranch.models.flat import FlatParameters, to_local
+from anabranch.models.flat import FlatParameters
 from anabranch.models.frozen import copy_values, find_frozen
 from anabranch.utils.copy_on_write import can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
+from anabranch.utils.torch_compat import get_buffer_table, is_persistent, to_local
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -79,7 +80,7 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
     owner = dict(module.named_modules(remove_duplicate=False)).get(path)
     if owner is None:
         return False
-    return attribute in owner._buffers or attribute == _EXTRA_STATE or not hasattr(owner, attribute)
+    return attribute in get_buffer_table(owner) or attribute == _EXTRA_STATE or not hasattr(owner, attribute)
 
 
 class _Baseline:
@@ -122,10 +123,10 @@ class ModuleState:
         """Return the module's state other than its trained weights, by name. Buffers are not copied."""
         tensors: dict[str, Tensor] = {}
         for prefix, owner in _owners(self.module):
-            for name, buffer in owner._buffers.items():
+            for name, buffer in get_buffer_table(owner).items():
                 if buffer is not None and is_dense(buffer):
                     tensors[prefix + name] = to_local(buffer)
-                    if name in owner._non_persistent_buffers_set:
+                    if not is_persistent(owner, name):
                         tensors[prefix + name + _NON_PERSISTENT] = torch.empty(0, device="cpu")
             if _has_extra_state(owner):
                 tensors.update([_as_tensor(prefix + _EXTRA_STATE, owner.get_extra_state())])
@@ -170,9 +171,9 @@ class ModuleState:
                 or name.endswith((ENCODED, _NON_PERSISTENT, FROZEN, UNTRAINED))
             ):
                 continue
-            buffer = dict(owner._buffers.items()).get(attribute)
+            buffer = dict(get_buffer_table(owner).items()).get(attribute)
             buffer = None if buffer is None else to_local(buffer)
-            persistent = name + _NON_PERSISTENT not in tensors and attribute not in owner._non_persistent_buffers_set
+            persistent = name + _NON_PERSISTENT not in tensors and is_persistent(owner, attribute)
             if buffer is None or not is_identical(buffer, tensor):
                 if buffer is not None and not persistent and buffer.numel() > tensor.numel():
                     continue  # Do not shrink a cache that has grown, because the module may remember its length.
@@ -247,7 +248,7 @@ class StructureSnapshot:
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         self._parts = [
-            (submodule, dict(vars(submodule)), dict(submodule._buffers.items()), submodule.training)
+            (submodule, dict(vars(submodule)), dict(get_buffer_table(submodule).items()), submodule.training)
             for submodule in module.modules()
         ]
         self._extras = [(x, copy.deepcopy(x.get_extra_state())) for x in module.modules() if _has_extra_state(x)]
@@ -262,10 +263,10 @@ class StructureSnapshot:
                 continue
             vars(submodule).clear()
             vars(submodule).update(attributes)
-            for name in dict(submodule._buffers.items()).keys() - buffers.keys():
-                del submodule._buffers[name]
+            for name in dict(get_buffer_table(submodule).items()).keys() - buffers.keys():
+                del get_buffer_table(submodule)[name]
             for name, buffer in buffers.items():
-                submodule._buffers[name] = buffer
+                get_buffer_table(submodule)[name] = buffer
         for submodule, state in self._extras:
             submodule.set_extra_state(copy.deepcopy(state))
         for parameter, requires_grad in self._parameters:
@@ -319,14 +320,14 @@ def _device_of(module: nn.Module) -> torch.device:
 
 def _needs_new_buffer(owner: nn.Module, name: str, tensor: Tensor) -> bool:
     """Return whether the buffer `name` of `owner` is missing or has a different shape than `tensor`."""
-    if name in owner._buffers:
-        return (buffer := owner._buffers[name]) is None or buffer.shape != tensor.shape
+    if name in get_buffer_table(owner):
+        return (buffer := get_buffer_table(owner)[name]) is None or buffer.shape != tensor.shape
     return not hasattr(owner, name) and name not in owner.state_dict()
 
 
 def _assign_buffer(owner: nn.Module, name: str, tensor: Tensor, *, persistent: bool) -> None:
-    if name in owner._buffers:
-        owner._buffers[name] = tensor
+    if name in get_buffer_table(owner):
+        get_buffer_table(owner)[name] = tensor
     elif not hasattr(owner, name):
         owner.register_buffer(name, tensor, persistent=persistent)
 

@@ -9,7 +9,6 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils._pytree import tree_map_only
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
@@ -33,6 +32,7 @@ from anabranch.objectives.numerics import ModuleNoise
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
+from anabranch.utils.torch_compat import copy_each, get_backward_pass_id, tree_map_only
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 """Function that maps outputs [batch, …] and targets [batch, …] to a scalar loss, averaged over the batch."""
@@ -229,7 +229,7 @@ class BackPropagation(Objective):
                     "activation checkpointing with use_reentrant=False, or pass Allreduce(overlap=False) or "
                     "--no-overlap."
                 )
-            passes.add(torch._C._current_graph_task_id())
+            passes.add(get_backward_pass_id())
             self._capture(index, parameter)
             if self._has_single_pass and len(passes) == 1 and parameter.grad is self._parts[index]:
                 report(index)
@@ -350,7 +350,7 @@ class BackPropagation(Objective):
         gradients = self._dense_gradients()
         pairs = zip(self._parts, gradients, strict=True)
         if copies := [(part, new) for part, new in pairs if new is not None and new is not part]:
-            torch._foreach_copy_([part for part, _ in copies], [new for _, new in copies])
+            copy_each([part for part, _ in copies], [new for _, new in copies])
         for parameter, part, new in zip(self._parameters, self._parts, gradients, strict=True):
             if new is None:
                 part.zero_()

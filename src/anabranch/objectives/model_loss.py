@@ -11,6 +11,7 @@ from torch.nn import functional as F
 
 from anabranch.data.lazy.samples import TARGETS
 from anabranch.types import Batch
+from anabranch.utils.torch_compat import get_child_table, get_uncompiled
 
 IGNORED_LABEL = -100
 """Label of positions that do not count in a loss, such as padding."""
@@ -52,7 +53,9 @@ def _list_parameters(module: nn.Module) -> list[str]:
         return []
     names = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
     if set(names).isdisjoint(TARGETS) and any(p.kind is p.VAR_KEYWORD for p in parameters):
-        inner = module._modules.get("_orig_mod", module._modules.get("module"))
+        inner = get_uncompiled(module)
+        if inner is None:
+            inner = get_child_table(module).get("module")
         if inner is None and (get_base := getattr(type(module), "get_base_model", None)):  # PEFT
             inner = get_base(module)
         if isinstance(inner, nn.Module) and inner is not module:

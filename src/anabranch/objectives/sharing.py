@@ -12,9 +12,9 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text, hash_tensors
 from anabranch.errors import UsageError
-from anabranch.models.flat import to_local
 from anabranch.models.frozen import find_frozen
 from anabranch.models.state import FROZEN, UNTRAINED, ModuleState
+from anabranch.utils.torch_compat import to_local
 
 _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
 

@@ -6,6 +6,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from anabranch.utils.torch_compat import compute_norms
+
 NormFunction = Callable[[Tensor], Tensor]
 """A function that returns the scalar L2 norm of a flat vector [P], including any shards on other ranks."""
 
@@ -41,7 +43,7 @@ def compute_total_norm(sizes: list[int], x: Tensor) -> Tensor:
 
 def combine_norms(parts: Sequence[Tensor]) -> Tensor:
     """Return the L2 norm of all elements of `parts`, with the rounding of `clip_grad_norm_`."""
-    norms = torch.stack(torch._foreach_norm(list(parts)))
+    norms = compute_norms(parts)
     total_norm: Tensor = torch.linalg.vector_norm(norms)
     return total_norm
 

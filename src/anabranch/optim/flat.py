@@ -20,6 +20,7 @@ from anabranch.optim.schedules import SCHEDULE_KEYS, Schedules
 from anabranch.optim.settings import RuleSettings
 from anabranch.optim.stored import SETTINGS_KEY, UserSettings
 from anabranch.utils.deprecation import with_deprecated_names
+from anabranch.utils.torch_compat import add_to_each
 
 Shapes = Sequence[torch.Size]
 """The shapes of the parameters in a flat tensor, in order."""
@@ -279,7 +280,7 @@ class FlatOptimizer:
             return False
         if self._needs_norm:  # Flattening gives the rounding of `step`.
             self._norm = combine_norms([gradient.reshape(-1) for gradient in gradients])
-        torch._foreach_add_(weights, gradients, alpha=-self.learning_rate)
+        add_to_each(weights, gradients, alpha=-self.learning_rate)
         self.advance_step()
         return True
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.comm.slices import allgather_slices, get_slice
+from anabranch.utils.torch_compat import compute_norms
 
 # Torch's fused kernels process this many elements at once, and round the remainder at the end of a tensor differently.
 _ALIGNMENT = 16
@@ -67,14 +68,14 @@ class Partition:
         `clipping.compute_total_norm`, because the other ranks add zeros to each parameter's norm. Otherwise use
         `compute_norm_of_slices`.
         """
-        norms = torch.stack(torch._foreach_norm(own.split_with_sizes(sizes)))
+        norms = compute_norms(own.split_with_sizes(sizes))
         self.comm.allreduce(norms, "sum")
         total_norm: Tensor = torch.linalg.vector_norm(norms)
         return total_norm
 
     def compute_norm_of_slices(self, sizes: list[int], own: Tensor) -> Tensor:
         """Like `compute_total_norm`, but also for slices that cut through parameters, and in no simulated time."""
-        squares = torch.stack(torch._foreach_norm(own.split_with_sizes(sizes))).double().square_()
+        squares = compute_norms(own.split_with_sizes(sizes)).double().square_()
         get_untimed(self.comm).allreduce(squares, "sum")
         total_norm: Tensor = torch.linalg.vector_norm(squares.sqrt_().to(own.dtype))
         return total_norm

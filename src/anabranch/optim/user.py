@@ -25,6 +25,7 @@ from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.rule import DEFAULT_RULE, Rule
 from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names, pad_state
+from anabranch.utils.torch_compat import has_step_hooks
 
 OptimizerBuilder = Callable[[Rule, Tensor, Shapes | None, NormFunction | None], FlatOptimizer]
 """A function with the arguments of `Rule.build`, including the rule, that creates the optimizer of a model."""
@@ -124,7 +125,7 @@ class TorchOptimizers(FlatOptimizer):
         for each in self._optimizers:
             if type(each) not in _ELEMENT_WISE:
                 return type(each).__name__
-            if each._optimizer_step_pre_hooks or each._optimizer_step_post_hooks:
+            if has_step_hooks(each):
                 return f"{type(each).__name__} with step hooks"
         return ""
 

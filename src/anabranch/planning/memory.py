@@ -6,7 +6,8 @@ from typing import Any
 
 from greenlet import getcurrent
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from anabranch.utils.torch_compat import TorchDispatchMode, list_aliased_results
 
 
 class MemoryMeter(TorchDispatchMode):
@@ -35,7 +36,7 @@ class MemoryMeter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if isinstance(result, Tensor) and result.is_meta and func._schema.returns[0].alias_info is None:
+        if isinstance(result, Tensor) and result.is_meta and not list_aliased_results(func)[0]:
             storage = result.untyped_storage()
             self.add(storage.nbytes())
             weakref.finalize(storage, self._live.subtract, {id(getcurrent()): storage.nbytes()})

@@ -26,6 +26,7 @@ from anabranch.training.language import get_context
 from anabranch.types import Batch
 from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import set_attention, supports_custom_attention
 
 _BATCH_SIZE = 2  # Batch normalization needs two examples.
 _ATTENTION = "anabranch_planning"
@@ -112,11 +113,11 @@ def _profile_pretrained(name: str, module: Any, example: Any, sequence_length: i
         count, shapes = embedding.parameters + rest, embedding.shapes + ((rest,),) * (rest > 0)
         embedding = replace(embedding, parameters=count, trainable_parameters=count, shapes=shapes)
         return replace(profile, name=name, layers=(embedding, *profile.layers[1:]), notes=notes)
-    if getattr(module, "_supports_attention_backend", False):
+    if supports_custom_attention(module):
         from transformers import AttentionInterface
 
         AttentionInterface.register(_ATTENTION, _attend)
-        config._attn_implementation = _ATTENTION
+        set_attention(config, _ATTENTION)
     profile = _trace(name, module, example, sequence_length)
     return replace(profile, layers=tuple(map(_fuse_kernels, profile.layers)), notes=notes + profile.notes)
 

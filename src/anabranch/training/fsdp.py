@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.torch.mesh import open_worker_mesh
@@ -38,6 +37,7 @@ from anabranch.training.replica import LockstepJournal, ModelReplica, split_into
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import allocate_file_backed
+from anabranch.utils.torch_compat import is_batch_norm
 
 
 class FsdpReplica(ModelReplica):
@@ -72,7 +72,7 @@ class FsdpReplica(ModelReplica):
         self.sharding = Sharding(self.network.layout, worker, frozen)
         if run.model.kind == "hf":
             check_causal(run.model.name, self.network, self._full.config)
-        if self._is_leader and any(isinstance(part, _BatchNorm) and part.training for part in module.modules()):
+        if self._is_leader and any(is_batch_norm(part) and part.training for part in module.modules()):
             notice(
                 "With FSDP, batch normalization sees only each process's part of a batch, as with DDP. The result "
                 "differs from that of an unsharded run."

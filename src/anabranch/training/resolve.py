@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augment_training_set
@@ -67,8 +66,9 @@ from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.launch_info import count_local_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.status import log_wrapped, logger, logging_after
+from anabranch.utils.torch_compat import is_batch_or_instance_norm
 
-SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
+_SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 COMPILE_NOTICE_SECONDS = 2.5  # log a message if compiling takes longer than this
 
@@ -205,10 +205,17 @@ def _count_parameters(model: nn.Module) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
+def accepts_any_scale(model: nn.Module) -> bool:
+    """Return whether `model` has an embedding or a normalization, so that inputs of any magnitude may suit it."""
+    return any(
+        isinstance(part, _SCALE_INSENSITIVE_MODULES) or is_batch_or_instance_norm(part) for part in model.modules()
+    )
+
+
 def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
     """Warn about properties of the dataset that would hurt training, such as very large feature values."""
     dataset = run.dataset
-    if not any(isinstance(module, SCALE_INSENSITIVE_MODULES) for module in meta_model.modules()):
+    if not accepts_any_scale(meta_model):
         warn_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
     warn_of_excess_workers(dataset.examples, run.workers, run.training.capabilities)
     if run.user_objects.loss is None:  # a user's loss may ignore classes on purpose

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from anabranch.comm.base import Communicator, Json, get_untimed
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -34,6 +33,7 @@ from anabranch.utils.accelerators import get_accelerator
 from anabranch.utils.cores import get_cpu_limits
 from anabranch.utils.formatting import format_count
 from anabranch.utils.platforms import release_free_memory
+from anabranch.utils.torch_compat import list_module_hooks, tree_leaves
 
 MIN_COUNTED_SECONDS = 1.0  # Counting FLOPs and measuring a CPU's peak would noticeably delay a shorter call of `fit`.
 _LIBRARIES = ("torch.", "transformers.", "peft.", "anabranch.")
@@ -237,7 +237,7 @@ def _find_token_batch(run: ResolvedRun) -> tuple[Batch, int] | None:
 
 def _has_user_hooks(module: nn.Module) -> bool:
     for part in module.modules():
-        for hook in (*part._forward_pre_hooks.values(), *part._forward_hooks.values(), *part._backward_hooks.values()):
+        for hook in list_module_hooks(part):
             function = hook.func if isinstance(hook, partial) else hook
             if not str(getattr(function, "__module__", "")).startswith(_LIBRARIES):
                 return True

@@ -10,7 +10,8 @@ from typing import Any, ParamSpec, TypeVar
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._device import _device_constructors
+
+from anabranch.utils.torch_compat import is_factory
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -83,7 +84,7 @@ class _CreateOnCpu(TorchFunctionMode):
         self, func: Callable[..., Any], types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        unplaced = func in _device_constructors() and kwargs.get("device") is None
+        unplaced = is_factory(func) and kwargs.get("device") is None
         if unplaced and (self._in_user_code or _is_called_by_anabranch()):
             kwargs = kwargs | {"device": "cpu"}
         return func(*args, **kwargs)

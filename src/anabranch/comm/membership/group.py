@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Store, Work
+from torch.distributed import Store, Work
 
 from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections
 from anabranch.comm.membership.job import Job

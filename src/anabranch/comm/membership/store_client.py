@@ -16,7 +16,7 @@ from datetime import timedelta
 from queue import Empty, SimpleQueue
 from typing import Any, cast
 
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from anabranch.comm.membership.job import Event, Job, encode, get_site
 from anabranch.errors import UsageError

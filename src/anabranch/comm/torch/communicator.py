@@ -12,7 +12,7 @@ from weakref import WeakSet
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import PrefixStore, Store, Work
+from torch.distributed import PrefixStore, Store, Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
@@ -37,6 +37,7 @@ from anabranch.comm.torch.group import (
 )
 from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
 from anabranch.errors import RankFailed, ReceiveTimeout, Unsupported, flag
+from anabranch.utils.torch_compat import start_allgather
 
 if TYPE_CHECKING:
     from anabranch.comm.torch.link import GlooLink
@@ -248,7 +249,7 @@ class TorchCommunicator:
         group = make_group(replace(rendezvous, timeout=None), f"{name} messages", rank, size)
         table = torch.empty(size, 3, dtype=torch.int64)
         row = [_hash_name(get_machine_id()), get_node_id(), -1 if connections is None else connections]
-        group._allgather_base(table.view(-1), torch.tensor(row)).wait()
+        start_allgather(group, table.view(-1), torch.tensor(row)).wait()
         machines, nodes, settings = map(tuple, table.T.tolist())
         connections = None if max(settings) < 0 else max(settings)  # The ranks must agree.
         process = _ProcessState(rendezvous, MessageRouter(group, timeout), machines, nodes, connections)
@@ -410,7 +411,7 @@ class TorchCommunicator:
         elif self._link and x.numel():
             self._link.allgather(x.view(-1), out.view(self.size, -1))
         else:
-            self._group._allgather_base(as_bytes(out), as_bytes(x)).wait()
+            start_allgather(self._group, as_bytes(out), as_bytes(x)).wait()
 
     @_translate_errors
     def broadcast(self, x: Tensor, root: int) -> None:
@@ -440,7 +441,7 @@ class TorchCommunicator:
         if self.size == 1:
             return [records.decode_record(data)]
         sizes = torch.empty(self.size, dtype=torch.int64)
-        self._group._allgather_base(sizes, torch.tensor([len(data)])).wait()
+        start_allgather(self._group, sizes, torch.tensor([len(data)])).wait()
         recv_sizes = sizes.tolist() if self.rank == root else [0] * self.size
         send_sizes = [len(data) if rank == root else 0 for rank in range(self.size)]
         gathered = torch.empty(sum(recv_sizes), dtype=torch.uint8)

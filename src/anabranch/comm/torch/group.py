@@ -21,7 +21,7 @@ from typing import Any, Protocol, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import FileStore, PrefixStore, ProcessGroupGloo, Store, Work
+from torch.distributed import FileStore, PrefixStore, ProcessGroupGloo, Store, Work
 from torch.distributed.rendezvous import rendezvous
 
 from anabranch.comm.base import Op, Request
@@ -30,6 +30,7 @@ from anabranch.comm.reduce import BinaryOp, OrderedReducer, divide
 from anabranch.comm.slices import get_slice
 from anabranch.errors import UsageError
 from anabranch.utils.launch_info import STORE, count_process_group_ranks, count_torchrun_ranks, is_single_node
+from anabranch.utils.torch_compat import get_store, list_timeouts, make_gloo_options
 
 LOOPBACK = "127.0.0.1"
 _MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.
@@ -99,8 +100,7 @@ def run_rendezvous(user_group: dist.ProcessGroup | None = None, timeout: float |
 
 def get_timeout(user_group: dist.ProcessGroup) -> timedelta | None:
     """Return the timeout of the user's process group, or None if its backend has none, as MPI's."""
-    backends: list[Any] = [user_group._get_backend(device) for device in user_group._device_types]
-    return max((backend.options._timeout for backend in backends if hasattr(backend, "options")), default=None)
+    return max(list_timeouts(user_group), default=None)
 
 
 def find_store(user_group: dist.ProcessGroup | None = None) -> tuple[Store, int, int]:
@@ -109,10 +109,9 @@ def find_store(user_group: dist.ProcessGroup | None = None) -> tuple[Store, int,
     They come from `user_group`, or from torch's default process group if it is initialized, or else from the launcher.
     """
     if user_group is not None:
-        store = dist.distributed_c10d._get_process_group_store(user_group)
-        return PrefixStore("anabranch", store), user_group.rank(), user_group.size()
+        return PrefixStore("anabranch", get_store(user_group)), user_group.rank(), user_group.size()
     if size := count_process_group_ranks():
-        return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
+        return PrefixStore("anabranch", get_store(None)), dist.get_rank(), size
     return _open_launcher_store()
 
 
@@ -205,12 +204,12 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int, connecti
     Any two ranks get `connections` connections, which use the network interfaces in turn. Default: one per interface.
     """
     gloo: Any = ProcessGroupGloo
-    options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
+    interfaces = os.environ.get(INTERFACES, "")
     names = [name for name in interfaces.split(",") if name] or [""]
-    options._timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
+    timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
     try:
         # Each connection gets a device of its own, which has one thread and one listening socket.
-        options._devices = [
+        devices = [
             gloo.create_device(interface=interface)
             if interface
             else gloo.create_device(hostname=connection.address)
@@ -218,6 +217,7 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int, connecti
             else gloo.create_default_device()
             for interface in islice(cycle(names), connections or len(names))
         ]
+        options = make_gloo_options(devices, timeout)
         return cast(ProcessGroup, gloo(PrefixStore(name, connection.store), rank, size, options))
     except RuntimeError as error:
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.

@@ -19,7 +19,7 @@ from itertools import count
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Work
+from torch.distributed import Work
 
 from anabranch.comm.checks import make_mismatch_error
 from anabranch.comm.torch.group import ProcessGroup, as_bytes, disconnect

@@ -1,7 +1,6 @@
 """Adapters that connect a distributed strategy to the user's own training loop, optimizer and `GradScaler`."""
 
 import sys
-import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -15,13 +14,14 @@ from torch.optim import SGD, Optimizer
 
 from anabranch.comm.base import Communicator, Op
 from anabranch.integrations.spread.gradients import FlatGradients, get_local_gradient
-from anabranch.models.flat import FlatParameters, is_dtensor
+from anabranch.models.flat import FlatParameters
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
 from anabranch.strategies.runtime.evaluation_weights import store_evaluation_weights
 from anabranch.strategies.runtime.task_state import Scope
 from anabranch.types import Batch
+from anabranch.utils.torch_compat import is_dtensor
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches
 
@@ -308,13 +308,3 @@ class CheckedCommunicator:
         if name in self._exchanges:
             self._check()
         return getattr(self._comm, name)
-
-
-def is_creating_state(optimizer: Optimizer) -> bool:
-    """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()`, only to create the state.
-
-    A warm-up also starts at a learning rate of 0, so only the call stack tells the two apart.
-    """
-    if optimizer.state or optimizer.param_groups[0].get("lr"):
-        return False
-    return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))

@@ -18,6 +18,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression.pair_mean import make_overlapped_mean
 from anabranch.comm.tensors import compute_checksum, hash_on_device
+from anabranch.integrations.compat import get_inverse_scale
 from anabranch.integrations.spread.gradients import copy_gradient
 from anabranch.models.flat import FlatParameters, split_into_views
 
@@ -112,7 +113,7 @@ class EarlyMean:
         span, part = self._spans[index], self._parts[index]
         copy_gradient(self._parameters[index], part)
         if is_early and self.scaler is not None:
-            part.mul_(self.scaler._scale.double().reciprocal().float())
+            part.mul_(get_inverse_scale(self.scaler))
         if is_early:
             self._checksums[index] = _compute_checksum(part)
         self._unsent.remove(index)

@@ -10,7 +10,14 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from anabranch.models.flat import FlatParameters, is_dtensor, split_into_views, to_local, with_own_storage
+from anabranch.models.flat import FlatParameters, split_into_views, with_own_storage
+from anabranch.utils.torch_compat import (
+    count_storage_references,
+    count_tensor_references,
+    get_storage_id,
+    is_dtensor,
+    to_local,
+)
 
 
 class FlatGradients:
@@ -115,7 +122,7 @@ class _Slot:
         return (
             gradient is not None
             and _is_plain(gradient)
-            and gradient.untyped_storage()._cdata == self._storage.cdata
+            and get_storage_id(gradient) == self._storage.cdata
             and _have_same_layout(gradient, self.part)
         )
 
@@ -133,8 +140,8 @@ class _Slot:
 
     def _count_references(self) -> tuple[int, int, int]:
         assert self._view is not None
-        tensors = self._view._use_count()  # type: ignore[attr-defined]
-        return sys.getrefcount(self._view), tensors, torch._C._storage_Use_Count(self._storage.cdata)
+        tensors = count_tensor_references(self._view)
+        return sys.getrefcount(self._view), tensors, count_storage_references(self._storage.cdata)
 
 
 def get_local_gradient(parameter: Any) -> Tensor:

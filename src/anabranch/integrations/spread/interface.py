@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch._C._distributed_c10d import Store
-from torch.distributed import ProcessGroup
+from torch.distributed import ProcessGroup, Store
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator, LinkUsage, get_link_usage
@@ -33,7 +32,6 @@ from anabranch.integrations.spread.wrappers import (
     unwrap_optimizers,
 )
 from anabranch.models import extra_state
-from anabranch.models.flat import is_dtensor, to_local
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import broadcast_module, share_state
 from anabranch.optim.stored import pad_json
@@ -45,6 +43,7 @@ from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import is_dtensor, to_local
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:

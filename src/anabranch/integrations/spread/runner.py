@@ -19,12 +19,12 @@ from torch.optim import Optimizer
 from anabranch.comm.base import Communicator, has_long_link
 from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import UsageError
+from anabranch.integrations.compat import is_creating_state, report_overflow
 from anabranch.integrations.spread.adapters import (
     CheckedCommunicator,
     UserLoop,
     UserLoopTask,
     find_sparse_parameters,
-    is_creating_state,
     make_resumable,
 )
 from anabranch.integrations.spread.replicas import Replicas
@@ -41,12 +41,12 @@ from anabranch.integrations.spread.status import GroupStatus, StatusExchange, is
 from anabranch.integrations.spread.synchronized import SynchronizedWeights
 from anabranch.integrations.spread.weight_edits import WeightEditDetector
 from anabranch.integrations.spread.wrappers import check_same_weights, has_newly_loaded_state
-from anabranch.models.flat import to_local
 from anabranch.strategies import Strategy, TaskState
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import to_local
 
 _UNEQUAL_LOADS = (
     "Only some ranks have loaded weights into the module, or they have loaded different weights. Load the same weights "
@@ -263,7 +263,7 @@ class Runner:
                 self._begin_step(overflow=overflow)
                 overflow = self._loop.overflow
             if overflow:
-                step.report_overflow()
+                report_overflow(step.scaler, step.optimizer)
             self._prepared = step.fused or not overflow
             if not self._prepared:  # the scaler will not call the optimizer, but the round must count this step
                 self._count_step(step.optimizer)

@@ -10,6 +10,7 @@ from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.setup import Setup, keeps_dtype
 from anabranch.integrations.spread.state import EDITS
 from anabranch.strategies import Strategy
+from anabranch.utils.torch_compat import copy_each
 
 
 class RunnerGroup:
@@ -34,7 +35,7 @@ class RunnerGroup:
         dtype = reduce(torch.promote_types, (p.dtype for p in self._parameters), torch.float32)
         weights = torch.empty(sum(p.numel() for p in self._parameters), dtype=dtype, device="cpu")
         for state, parts in zip(states, self._iter_parts(weights), strict=True):
-            torch._foreach_copy_(parts, state["weights"].split_with_sizes([len(part) for part in parts]))
+            copy_each(parts, state["weights"].split_with_sizes([len(part) for part in parts]))
         return states[0] | {"weights": weights, EDITS: torch.stack([state[EDITS] for state in states]).amax(0)}
 
     def split_state(self, state: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:

@@ -6,11 +6,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-import torch
-from torch.amp.grad_scaler import GradScaler, OptState
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-_ATTRIBUTE = "_step_supports_amp_scaling"
+from anabranch.integrations.compat import FUSED_FLAG, unscale_gradients
 
 
 @dataclass(frozen=True)
@@ -27,26 +26,12 @@ class ScalerStep:
 
     def unscale(self) -> bool:
         """Unscale the gradients, unless the loop has done so. Return whether any is infinite or NaN."""
-        state, scale = self._state, self.scaler._scale
-        if state["stage"] is OptState.READY:  # `unscale_` would reject float16 gradients, which fused optimizers take
-            inverse, flag = scale.double().reciprocal().float(), torch.zeros_like(scale)
-            state["found_inf_per_device"] = self.scaler._unscale_grads_(self.optimizer, inverse, flag, self.fused)
-            state["stage"] = OptState.UNSCALED
-        return any(flag.item() for flag in state["found_inf_per_device"].values())
-
-    def report_overflow(self) -> None:
-        """Make the scaler skip this step and lower its scale."""
-        self._state["found_inf_per_device"][self.scaler._scale.device] = torch.ones_like(self.scaler._scale)
-
-    @property
-    def _state(self) -> dict[str, Any]:
-        state: dict[str, Any] = self.scaler._per_optimizer_states[id(self.optimizer)]
-        return state
+        return unscale_gradients(self.scaler, self.optimizer, allow_float16=self.fused)
 
 
 def is_fused(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` unscales the gradients and skips steps by itself, in place of a `GradScaler`."""
-    return bool(getattr(optimizer, _ATTRIBUTE, False))
+    return bool(getattr(optimizer, FUSED_FLAG, False))
 
 
 @contextmanager
@@ -55,15 +40,15 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
 
     A scaler that finds an overflow does not call `optimizer.step()`, so no step hook runs on that rank while the other
     ranks wait for it. The only thing that `GradScaler.step` always does with an optimizer is to test its attribute
-    `_step_supports_amp_scaling`. This context turns that test into a hook, without changing its result.
+    `FUSED_FLAG`. This context turns that test into a hook, without changing its result.
     """
-    previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
-    earlier = flag.hooks if isinstance(flag := previous.get(_ATTRIBUTE), _HookedFlag) else ()
-    setattr(optimizer, _ATTRIBUTE, _HookedFlag((*earlier, hook), value=is_fused(optimizer)))
+    previous = {name: value for name, value in vars(optimizer).items() if name == FUSED_FLAG}
+    earlier = flag.hooks if isinstance(flag := previous.get(FUSED_FLAG), _HookedFlag) else ()
+    setattr(optimizer, FUSED_FLAG, _HookedFlag((*earlier, hook), value=is_fused(optimizer)))
     try:
         yield
     finally:
-        delattr(optimizer, _ATTRIBUTE)
+        delattr(optimizer, FUSED_FLAG)
         vars(optimizer).update(previous)
 
 

@@ -20,9 +20,9 @@ from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import all_gather_object
 from anabranch.errors import PeerLost, RankFailed, UsageError
 from anabranch.integrations.spread.connection import find_timeout
-from anabranch.models.flat import is_dtensor, to_local
 from anabranch.models.state import FROZEN, UNTRAINED
 from anabranch.strategies.sync.fragments import Block
+from anabranch.utils.torch_compat import is_dtensor, to_local
 
 _PIECES, _MIN_PIECE_BYTES = 8, 2**20
 _EXAMPLE = 'process_group=mesh.get_group("site")'

@@ -21,9 +21,10 @@ from anabranch.errors import UsageError
 from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.shard_group import ShardGroup, distribute_like
 from anabranch.integrations.spread.state import EDITS
-from anabranch.models.flat import is_dtensor, split_into_views, to_local
+from anabranch.models.flat import split_into_views
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.runtime.task import get_roles
+from anabranch.utils.torch_compat import is_dtensor, to_local
 
 _TABLE, _ROWS = "shards", 256  # the shape must not depend on the number of shards
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch.compile and activation checkpointing

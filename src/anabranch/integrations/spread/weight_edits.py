@@ -7,7 +7,8 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from anabranch.models.flat import FlatParameters, to_local
+from anabranch.models.flat import FlatParameters
+from anabranch.utils.torch_compat import to_local
 
 _SAMPLES_PER_PARAMETER = 16  # elements watched per parameter
 _JUMP_FACTOR = 10  # in optimizer steps; smaller edits, such as weight clipping, count as part of the update

@@ -1,7 +1,6 @@
 """Support for `spread`: handling of DDP and optimizer wrappers, buffer broadcasts, and weight consistency checks."""
 
 import gc
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -16,11 +15,25 @@ from torch.optim import Optimizer
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences, hash_on_device
 from anabranch.errors import DivergedError, UsageError
-from anabranch.models.flat import check_device, to_local
+from anabranch.integrations.compat import (
+    awaits_static_graph,
+    find_hidden_ddp,
+    get_running_ddp,
+    is_fsdp1_parameter,
+    set_hidden_ddp_sync,
+)
+from anabranch.models.flat import check_device
 from anabranch.models.state import ModuleState, is_dense
 from anabranch.objectives.base import is_all_finite
 from anabranch.utils.copy_on_write import get_address
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import (
+    get_buffer_table,
+    get_version,
+    is_compiler_loaded,
+    supports_step_hooks,
+    to_local,
+)
 
 
 class BufferBroadcast:
@@ -41,7 +54,7 @@ class BufferBroadcast:
         self._owners = [
             (name and f"{name}.", owner)
             for name, owner in module.named_modules()
-            if owner._buffers and type(owner).__module__ != nn.BatchNorm1d.__module__
+            if get_buffer_table(owner) and type(owner).__module__ != nn.BatchNorm1d.__module__
         ]
         self._has_hidden_writes, self._equal_after = False, 0  # the last step after which the values were compared
         self._record()
@@ -75,12 +88,12 @@ class BufferBroadcast:
         return {
             prefix + name: to_local(buffer)
             for prefix, owner in self._owners
-            for name, buffer in owner._buffers.items()
+            for name, buffer in get_buffer_table(owner).items()
             if buffer is not None and is_dense(buffer)
         }
 
     def _list_versions(self) -> list[object]:
-        return [(id(x), get_address(x), 0 if x.is_inference() else x._version) for x in self._buffers().values()]
+        return [(id(x), get_address(x), 0 if x.is_inference() else get_version(x)) for x in self._buffers().values()]
 
 
 _DISTRIBUTED_OPTIMIZERS = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer"}
@@ -98,7 +111,7 @@ def unwrap_optimizers(wrapped: Any) -> list[Optimizer]:
                 f"The optimizer {class_name} exchanges weights by itself, which conflicts with the strategy passed to "
                 "spread(). Use a plain torch optimizer."
             )
-        if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        if not supports_step_hooks(optimizer):
             raise UsageError(
                 f"{class_name} is not a torch optimizer with step hooks. Pass the torch.optim.Optimizer whose step() "
                 "updates the weights, or a list of them."
@@ -134,7 +147,7 @@ def check_module(module: nn.Module) -> None:
         )
     is_wrapped = any("FullyShardedDataParallel" in _class_names(part) for part in module.modules())
     for name, parameter in module.named_parameters():
-        if is_wrapped or getattr(parameter, "_is_flat_param", False):
+        if is_wrapped or is_fsdp1_parameter(parameter):
             raise UsageError(
                 f"Parameter {name} is sharded by FullyShardedDataParallel (FSDP1), which spread does not support. "
                 "Shard the module with torch.distributed.fsdp.fully_shard (FSDP2) instead."
@@ -179,7 +192,7 @@ class NoSyncHook:
         for part in module.modules():
             self._disable_sync(part)
             self._disable_replicate(part)
-        if "torch._dynamo" in sys.modules and next(module.parameters(), None) is not None:
+        if is_compiler_loaded() and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now. The class has an
             # abstract base, which would make `issubclass` take twice as long.
             for wrapper in [x for x in gc.get_objects() if DistributedDataParallel in type(x).__mro__]:
@@ -191,7 +204,7 @@ class NoSyncHook:
 
         Such a wrapper can be detected only during its forward pass.
         """
-        self._disable_sync(DistributedDataParallel._active_ddp_module)
+        self._disable_sync(get_running_ddp())
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle or deep-copy this hook as an empty placeholder, so that the hooked module can still be saved.
@@ -202,15 +215,10 @@ class NoSyncHook:
 
     def _disable_replicate(self, module: nn.Module) -> None:
         """Handle torch's `replicate`, which creates a hidden wrapper and enables it in every forward pass."""
-        composable = sys.modules.get("torch.distributed._composable.replicate")
-        if composable is None or not isinstance(module, composable.DDP):
-            return
-        state = composable.replicate.state(module)
-        if not state.has_initialized:  # in the first forward pass, it would overwrite weights that a rank has restored
-            state.lazy_init()
-        if self._should_disable(state._ddp):
-            self._undo.callback(setattr, state, "_no_sync", state._no_sync)
-            state._no_sync = True
+        wrapper = find_hidden_ddp(module)
+        if wrapper is not None and self._should_disable(wrapper):
+            was_enabled = set_hidden_ddp_sync(module, enabled=False)
+            self._undo.callback(set_hidden_ddp_sync, module, enabled=was_enabled)
             self._undo.enter_context(module.register_forward_pre_hook(self))  # a loop may turn it back on
 
     def _should_disable(self, wrapper: DistributedDataParallel) -> bool:
@@ -237,7 +245,7 @@ class NoSyncHook:
             return
         if self._buffers and not wrapper.broadcast_buffers:
             self._buffers.enabled = False
-        if wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued:
+        if awaits_static_graph(wrapper):
             raise UsageError(
                 "spread cannot disable the gradient averaging of DistributedDataParallel(static_graph=True). "
                 "Remove that wrapper. spread does not need it, even with activation checkpointing."

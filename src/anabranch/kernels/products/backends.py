@@ -21,6 +21,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.utils.cores import using_threads
 from anabranch.utils.environment import get_processor_name
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import find_onednn_linear
 
 PLAIN = "plain"
 """The backend whose results are bitwise identical to a plain PyTorch training loop.
@@ -67,7 +68,9 @@ def _load_tiled(dtype: torch.dtype) -> Multiply:
 
 
 def _onednn(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-    _add(torch.ops.mkldnn._linear_pointwise(a, b.t(), None, "none", [], ""), out, beta)
+    linear = find_onednn_linear()
+    assert linear is not None
+    _add(linear(a, b.t(), None, "none", [], ""), out, beta)
 
 
 def _openblas(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
@@ -121,7 +124,7 @@ def get_available_backends(dtype: torch.dtype) -> dict[str, Multiply]:
     if dtype != torch.float32:
         return {"torch": _torch, "openblas": _openblas}
     backends: dict[str, Multiply] = {"tiled": _tiled, "torch": _torch, "openblas": _openblas}
-    return backends | ({"onednn": _onednn} if hasattr(torch.ops.mkldnn, "_linear_pointwise") else {})
+    return backends | ({"onednn": _onednn} if find_onednn_linear() is not None else {})
 
 
 class MatmulBackends(NamedTuple):

@@ -37,6 +37,7 @@ from anabranch.kernels.products.vectors import (
     times,
     transpose,
 )
+from anabranch.utils.torch_compat import get_extension_path
 
 Matrix = tuple[Any, int, int]
 """A raw matrix: the address of its first element, its row stride and its column stride."""
@@ -102,7 +103,7 @@ def _find_openmp() -> Any:
 
     The matmul runs on torch's threads, because a separate thread pool would compete with them.
     """
-    return getattr(ctypes.CDLL(torch._C.__file__), "GOMP_parallel", None)
+    return getattr(ctypes.CDLL(get_extension_path()), "GOMP_parallel", None)
 
 
 @cache

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from anabranch.models.convolutional.modules import Contrast, LocallyConnected, ScaledTanh
 from anabranch.models.parallel.layout import ROWS, UNITS, Interval, Shape, is_image_shape
+from anabranch.utils.torch_compat import get_parameter_table, set_parameter_table
 
 SliceSpecs = Mapping[str, tuple[int, int, int]]
 """Mapping from the name of each sharded parameter to its slice (dimension, start, stop)."""
@@ -236,7 +237,7 @@ def _set_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> Non
     *path, last = name.split(".")
     for child_name in path:
         module = module.get_submodule(child_name)
-    module._parameters = {**module._parameters, last: parameter}  # A shallow copy shares this dict with the original.
+    set_parameter_table(module, {**get_parameter_table(module), last: parameter})
 
 
 def _compute_kernel_height(size: Any, dilation: Any) -> int:

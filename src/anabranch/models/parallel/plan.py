@@ -32,6 +32,7 @@ from anabranch.models.parallel.layout import (
     split_evenly,
 )
 from anabranch.utils.imports import wrap_user_exception
+from anabranch.utils.torch_compat import get_child_table, is_batch_norm
 
 
 @dataclass(frozen=True, eq=False)
@@ -111,7 +112,7 @@ def _probe_output_shape(name: str, module: nn.Module, x: Tensor, option: str) ->
 def iter_leaf_layers(module: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield (name, layer) for each layer of a possibly nested `nn.Sequential`. A reused layer is yielded each time."""
     if isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not has_hooks(module):
-        for key, child in zip(module._modules, module, strict=True):
+        for key, child in zip(get_child_table(module), module, strict=True):
             yield from iter_leaf_layers(child, f"{name}.{key}" if name else key)
     elif name:
         yield name, module
@@ -369,7 +370,7 @@ def _make_unsharded_layout(shape: Shape, selected: Sequence[bool]) -> Layout:
 
 def _reject_batch_norm(layer: PlannedLayer) -> None:
     """Raise UsageError if `layer` is batch normalization, which fails when the batch is split across ranks."""
-    if isinstance(layer.module, nn.modules.batchnorm._BatchNorm):
+    if is_batch_norm(layer.module):
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) needs the whole batch, which hybrid parallelism "
             f"splits across ranks. Use {flag('cut', 'layers')}."

@@ -8,7 +8,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.data import Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -20,6 +19,7 @@ from anabranch.objectives.evaluation.losses import ScoredBatch, WeightedMean, it
 from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, join_outputs
 from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, logits_of, loss_of
 from anabranch.types import Batch
+from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
 
 EVAL_BATCH_SIZE = 2000  # examples in one forward pass of a built-in model
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.objectives import Loss
+from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
 
 MAX_OUTPUT_BYTES = 2**29  # limit on the buffered outputs for a loss whose divisor is unknown
 GROUP_BYTES = 2**24  # outputs are buffered up to this size for any loss

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
@@ -24,6 +23,7 @@ from anabranch.training.inspection.input_types import without_compilation
 from anabranch.training.inspection.model_checks import preserving_module_and_rng
 from anabranch.types import Batch
 from anabranch.utils.imports import wrap_user_exception
+from anabranch.utils.torch_compat import tree_leaves
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,6 @@ from anabranch.comm.membership.protocol import Proposal
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import DivergedError
-from anabranch.models.flat import to_local
 from anabranch.objectives.base import is_all_finite
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
@@ -31,6 +30,7 @@ from anabranch.strategies.runtime.roles import UPDATE_ARRIVED
 from anabranch.strategies.runtime.task import get_roles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import to_local
 
 _BUFFER = "buffer."
 _SAMPLES, _MAX_NOT_FINITE = 64, 3

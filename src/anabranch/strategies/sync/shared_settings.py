@@ -12,11 +12,11 @@ from anabranch.comm.base import Op
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import UsageError, flag
-from anabranch.models.flat import to_local
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.utils.option_names import to_standard_name
+from anabranch.utils.torch_compat import to_local
 
 
 def list_elastic_strategies() -> list[str]:

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 
 from anabranch.data import DataRecord, Examples, Scale
 from anabranch.data.division import FindIds
@@ -25,6 +24,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.training.inspection.model_checks import candidate_shapes, run_trial_forward, trial_rows
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import is_compiled, tree_leaves
 
 _LOOKUPS = (F.embedding, F.embedding_bag, F.one_hot)
 _CASTS = {"long", "int", "short", "to", "type", "type_as", "as_tensor", "tensor"}
@@ -106,10 +106,7 @@ def without_compilation(module: nn.Module) -> Iterator[None]:
 
     This avoids recompiling the module for the trace and for every dtype.
     """
-    if any(
-        hasattr(submodule, "_orig_mod") or getattr(submodule, "_compiled_call_impl", None)
-        for submodule in module.modules()
-    ):
+    if any(map(is_compiled, module.modules())):
         with _STANCE_LOCK, torch.compiler.set_stance("force_eager"):
             yield
     else:

@@ -1,6 +1,5 @@
 """Checks that a user-defined module can be trained on a dataset, using trial passes that leave the module unchanged."""
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -11,13 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.parameter import is_lazy
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.data import Dataset, Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError, flag
-from anabranch.models.flat import flat_parameters, is_dtensor
+from anabranch.models.flat import flat_parameters
 from anabranch.models.meta import MetaWeights, batch_for_meta
 from anabranch.models.modes import find_recurrent_layers, fixed_noise, packing_weights
 from anabranch.models.state import is_dense, preserving, state_tensors
@@ -29,6 +26,14 @@ from anabranch.types import Batch
 from anabranch.utils.copy_on_write import is_identical, lazy_clone
 from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import (
+    TorchDispatchMode,
+    is_compiler_loaded,
+    is_dtensor,
+    tree_leaves,
+    tree_map,
+    tree_map_only,
+)
 
 _CLASSIFICATION_LOSSES = (nn.CrossEntropyLoss, nn.NLLLoss, nn.MultiMarginLoss)
 
@@ -243,7 +248,7 @@ def _check_independent(
             key for key, x in original.named_buffers() if key in buffers and not is_identical(buffers[key], x)
         ]
 
-    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    eager = torch.compiler.set_stance("force_eager") if is_compiler_loaded() else nullcontext()
     with eager, preserving(original):
         for training in (True, False):
             with suppress(Exception), preserving_module_and_rng(module):  # The caller reports errors.

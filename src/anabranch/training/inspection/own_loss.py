@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from anabranch.data import Dataset
 from anabranch.data.lazy.columns import Columns
@@ -18,6 +17,7 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.inspection.model_checks import preserving_module_and_rng, run_trial_forward, trial_rows
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import get_uncompiled, tree_leaves
 
 _FAILED = object()
 
@@ -136,7 +136,7 @@ def _is_pretrained(module: nn.Module) -> bool:
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    inner = dict(module.named_children()).get("_orig_mod")
+    inner = get_uncompiled(module)
     if inner is None and (get_base := getattr(type(module), "get_base_model", None)):
         inner = get_base(module)
     return inner if isinstance(inner, nn.Module) else module

@@ -1,0 +1,132 @@
+"""Every private name of the wrappers and trainers around a user's loop that Anabranch needs, with the reason for each.
+
+They belong to torch's DDP and `GradScaler`, to the `Trainer` of transformers, and to Lightning. Each is looked up only
+when it is used. `utils/torch_compat.py` has the other private names.
+"""
+
+import sys
+import traceback
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import OptState
+from torch.distributed import ProcessGroup
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+# GradScaler
+
+FUSED_FLAG = "_step_supports_amp_scaling"
+"""The attribute of an optimizer that `GradScaler.step` always reads. The scaler has no hooks."""
+
+
+def get_inverse_scale(scaler: Any) -> Tensor:
+    """Return the factor by which `scaler` unscales gradients. The public `get_scale` waits for the device."""
+    inverse: Tensor = scaler._scale.double().reciprocal().float()
+    return inverse
+
+
+def unscale_gradients(scaler: Any, optimizer: Optimizer, *, allow_float16: bool) -> bool:
+    """Unscale the gradients of `optimizer` unless that has been done, and return whether any is not finite.
+
+    The public `unscale_` fails when it is called twice, rejects float16 gradients, and does not return what it found.
+    """
+    state = scaler._per_optimizer_states[id(optimizer)]
+    if state["stage"] is OptState.READY:
+        flag = torch.zeros_like(scaler._scale)
+        state["found_inf_per_device"] = scaler._unscale_grads_(
+            optimizer, get_inverse_scale(scaler), flag, allow_float16
+        )
+        state["stage"] = OptState.UNSCALED
+    return any(flag.item() for flag in state["found_inf_per_device"].values())
+
+
+def report_overflow(scaler: Any, optimizer: Optimizer) -> None:
+    """Make `scaler` skip the next step of `optimizer` and lower its scale, as if it had found an overflow itself."""
+    flags = scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"]
+    flags[scaler._scale.device] = torch.ones_like(scaler._scale)
+
+
+# DDP, FSDP and checkpoints
+
+
+def get_running_ddp() -> DistributedDataParallel | None:
+    """Return the DDP wrapper whose forward pass is running, if any. A module has no reference to its wrapper."""
+    return DistributedDataParallel._active_ddp_module
+
+
+def find_hidden_ddp(module: nn.Module) -> DistributedDataParallel | None:
+    """Return the DDP wrapper that torch's `replicate` keeps for `module`, or None. That whole API is private."""
+    composable = sys.modules.get("torch.distributed._composable.replicate")
+    if composable is None or not isinstance(module, composable.DDP):
+        return None
+    state = composable.replicate.state(module)
+    if not state.has_initialized:  # In the first forward pass, it would overwrite weights that a rank has restored.
+        state.lazy_init()
+    return cast(DistributedDataParallel, state._ddp)
+
+
+def set_hidden_ddp_sync(module: nn.Module, *, enabled: bool) -> bool:
+    """Turn the averaging of `find_hidden_ddp(module)` on or off, and return its old setting, which cannot be read."""
+    state = sys.modules["torch.distributed._composable.replicate"].replicate.state(module)
+    was_enabled = not state._no_sync
+    state._no_sync = not enabled
+    return was_enabled
+
+
+def awaits_static_graph(wrapper: DistributedDataParallel) -> bool:
+    """Return whether `wrapper` has yet to record a static graph, in a backward pass that ignores `no_sync`."""
+    return bool(wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued)
+
+
+def has_comm_hook(wrapper: Any) -> bool:
+    """Return whether a DDP `wrapper` has a communication hook. Only its log tells, also for the built-in hooks."""
+    return bool(wrapper._get_ddp_logging_data().get("comm_hook"))
+
+
+def set_ddp_group(wrapper: Any, group: ProcessGroup) -> None:
+    """Make a DDP `wrapper` average over `group`. The trainers create the wrapper, and take no group for it."""
+    wrapper._update_process_group(group)
+
+
+def broadcast_ddp_buffers(wrapper: Any) -> None:
+    """Broadcast the buffers as a DDP `wrapper` does. Publicly, that happens only in a forward pass."""
+    wrapper._sync_buffers()
+
+
+def is_fsdp1_parameter(parameter: Tensor) -> bool:
+    """Return whether FSDP1 has flattened `parameter`. Its class is private, and slow to import."""
+    return bool(getattr(parameter, "_is_flat_param", False))
+
+
+def is_creating_state(optimizer: Optimizer) -> bool:
+    """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()`, only to create the state.
+
+    A warm-up also starts at a learning rate of 0, so only the call stack tells the two apart.
+    """
+    if optimizer.state or optimizer.param_groups[0].get("lr"):
+        return False
+    return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))
+
+
+# The Trainer of transformers has no events before these methods, and none with which a callback can skip an epoch.
+
+LOG_SAVE_EVALUATE = "_maybe_log_save_evaluate"
+SAVE_CHECKPOINT = "_save_checkpoint"
+LOAD_BEST_MODEL = "_load_best_model"
+RUN_EPOCH = "_run_epoch"
+
+
+def get_output_folder(trainer: Any, trial: Any) -> str:
+    """Return the folder for the checkpoints of `trainer`. In a hyperparameter search it is not `args.output_dir`."""
+    return str(trainer._get_output_dir(trial))
+
+
+# Lightning
+
+
+def find_averaged_model(callback: object) -> nn.Module | None:
+    """Return the moving average that one of Lightning's callbacks keeps of the model, or None. None exposes it."""
+    average = getattr(callback, "_average_model", None)
+    return average if isinstance(average, nn.Module) else None
