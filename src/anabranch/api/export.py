@@ -205,7 +205,8 @@ def generate_loading_code(trained: TrainedRun, network: nn.Module, file: Path) -
     else:
         module, _, function = trained.config.model.description.name.partition(":")
         lines += ["", f"from {module} import {function}", "", f"model = {function}()"]
-    lines += ["model = model.double()"] * is_double
+    if is_double:
+        lines.append("model = model.double()")
     tensors = f"load_file({json.dumps(str(file), ensure_ascii=False)})"
     if trained.config.model.description.is_built_in or _loads_with_torch(trained, network):
         lines += [f"model.load_state_dict({tensors}, strict=True)", "model.eval()"]

@@ -52,7 +52,7 @@ def generate_texts(
     context, vocabulary = get_context(model), get_vocabulary(model)
     if _uses_token_ids(trained, prompt):
         start, prompt_tokens, decode = torch.empty(0, dtype=torch.int64), _parse_ids(prompt, vocabulary), _format_ids
-        origin = ", starting from id 0" * (prompt is None)
+        origin = ", starting from id 0" if prompt is None else ""
         notice(f"{_NO_TOKENIZER}, so the output is token ids{origin}.")
     else:
         # A model that was trained on bytes has never seen the rest of its vocabulary.
@@ -200,10 +200,10 @@ def generate_language_loading_code(trained: TrainedRun, path: Path) -> list[str]
     if is_exported_as_folder(model):
         has_tokenizer = _has_tokenizer(trained)
         return [
-            "from transformers import AutoModelForCausalLM" + ", AutoTokenizer" * has_tokenizer,
+            "from transformers import AutoModelForCausalLM" + (", AutoTokenizer" if has_tokenizer else ""),
             "",
             f"model = AutoModelForCausalLM.from_pretrained({location})",
-            *[f"tokenizer = AutoTokenizer.from_pretrained({location})"] * has_tokenizer,
+            *([f"tokenizer = AutoTokenizer.from_pretrained({location})"] if has_tokenizer else []),
         ]
     sizes, tokens = model.transformer, 'list(b"A")' if _has_tokenizer(trained) else "[0]"
     names = "llama import Transformer, TransformerShape" if model.shape else "transformer import GPT"
@@ -214,7 +214,7 @@ def generate_language_loading_code(trained: TrainedRun, path: Path) -> list[str]
         "from safetensors.torch import load_file",
         "",
         f'model = Transformer(TransformerShape.parse("{model}"))' if model.shape else f"model = {gpt}",
-        *["model = model.double()"] * (trained.config.training.precision == "float64"),
+        *(["model = model.double()"] if trained.config.training.precision == "float64" else []),
         f"model.load_state_dict(load_file({location}))",
         f'logits = model.eval()(torch.tensor([{tokens}]))["logits"]',
     ]

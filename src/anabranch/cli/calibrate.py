@@ -116,7 +116,7 @@ def _calibrate_standalone(options: CalibrateArguments, thoroughness: Calibration
         for ranks in counts:
             path = Path(folder) / f"{ranks}.json"
             print_line(f"starting {ranks} ranks …")
-            quick = ["--quick"] * options.quick
+            quick = ["--quick"] if options.quick else []
             code = run_mpirun(
                 ranks, ["calibrate", "--findings", str(path), *quick], abort_message=ABORTED_WITHOUT_OUTPUT
             )

@@ -67,7 +67,7 @@ def main(arguments: Sequence[str]) -> int:
     has_sites = bool(client.job and client.job.members)
     client.close()
     del store
-    _print("Stopped." + " Running sites wait until a coordinator is back at this address." * has_sites)
+    _print("Stopped." + (" Running sites wait until a coordinator is back at this address." if has_sites else ""))
     return 0
 
 

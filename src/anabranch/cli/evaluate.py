@@ -137,7 +137,8 @@ def format_layer_fits(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) ->
         )
         for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True))
     ]
-    rows += [("all layers", f"{stack_error:.4g}", "")] * (len(fits) > 1)
+    if len(fits) > 1:
+        rows.append(("all layers", f"{stack_error:.4g}", ""))
     count = 3 if any(row[2] for row in rows) else 2
     headers = ("", "reconstruction error", "pseudo-log-likelihood (nats)")
     return format_table(headers[:count], [row[:count] for row in rows])

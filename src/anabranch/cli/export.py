@@ -159,8 +159,9 @@ def _describe_scaled_inputs(trained: TrainedRun, file_format: Format) -> list[st
         values = "the table's columns, encoded and scaled as listed in data.json"
     else:
         values = f"{preparation.scaling.says}; see scale and shift in data.json"
-        values += "; encode categorical and missing values first, as listed there" * bool(preparation.encoding)
-    lines = [f"x: {values}" + "; --inputs raw builds the scaling into the model" * (file_format == "onnx")]
+        if preparation.encoding:
+            values += "; encode categorical and missing values first, as listed there"
+    lines = [f"x: {values}" + ("; --inputs raw builds the scaling into the model" if file_format == "onnx" else "")]
     if preparation and preparation.encoding:
         lines.append('x from a table: anabranch.Predictor.load(RUN).export_inputs(rows, "scaled")')
     if preparation and preparation.targets and trained.output_name == "predictions":

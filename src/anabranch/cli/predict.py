@@ -58,5 +58,5 @@ def main(arguments: Sequence[str]) -> int:
         with path.open(encoding="utf-8") as file:
             for line in islice(file, _PREVIEW_LINES):
                 print_line(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")
-    print_line(f"{count:,} prediction{'s' * (count > 1)} in {path}")
+    print_line(f"{count:,} prediction{'s' if count > 1 else ''} in {path}")
     return 0

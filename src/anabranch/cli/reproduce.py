@@ -154,7 +154,7 @@ def _print_header(paper: Paper, scope: Scope, unmeasured: str) -> None:
 
 
 def _format_resume_hint(options: Arguments, folder: Path) -> str:
-    words = ["anabranch", "reproduce", options.paper, *["--quick"] * options.quick]
+    words = ["anabranch", "reproduce", options.paper, *(["--quick"] if options.quick else [])]
     words += ["--repeats", str(options.repeats)] if options.repeats else []
     words += ["--backend", options.world] if options.world != "auto" else []
     words += ["--dtype", options.dtype] if options.dtype else []

@@ -140,7 +140,7 @@ def _print_results(
         if remark := row.get("remark"):
             print_wrapped(f"{format_count(row['workers'], 'worker')}: {remark}")
     print_line(f"results in {folder}:")
-    print_line(f"  sweep.json, {'sweep.png, ' * are_reports_enabled()}cluster.toml")
+    print_line(f"  sweep.json, {'sweep.png, ' if are_reports_enabled() else ''}cluster.toml")
     if SweepDirectory(folder).trace.exists():
         print_line("  timeline.png, trace.json (open it in ui.perfetto.dev)")
     if not options.timing_only:

@@ -53,6 +53,6 @@ def main(arguments: Sequence[str]) -> int:
         with reporting_replaced(Path(options.out) / PLANS_FILE):
             write_results(Path(options.out), options, job, timings, choice)
         print_line(f"results in {options.out}:")
-        print_line(f"  {PLANS_FILE}, {'parts.png, timeline.png, ' * are_reports_enabled()}trace.json")
+        print_line(f"  {PLANS_FILE}, {'parts.png, timeline.png, ' if are_reports_enabled() else ''}trace.json")
         write_html_report(Path(options.out))
     return 0

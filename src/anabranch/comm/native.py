@@ -50,7 +50,7 @@ def using_allreduce(
         if mode == "native":
             notice(f"{flag('allreduce', 'native')} sums with MPI or Gloo instead of NCCL, because {obstacle}.")
         else:
-            remedy = " Give each rank its own GPU, as with torch.cuda.set_device." * ("share a GPU" in obstacle)
+            remedy = " Give each rank its own GPU, as with torch.cuda.set_device." if "share a GPU" in obstacle else ""
             notice(f"Sums and messages pass through host memory instead of NCCL, because {obstacle}.{remedy}")
     if obstacle or device.type == "cpu":
         yield NativeCommunicator(comm) if mode == "native" else comm

@@ -269,7 +269,7 @@ def check_sharding(n: int, size: int, batch_size: int) -> None:
         larger_batch_size_or = f"{flag('batch_size')} 2 or more, or " if smallest > 1 else ""
         raise UsageError(
             f"{n} examples do not divide evenly among {size} workers, so with batch size 1 some workers would have an "
-            f"empty last batch. Use {larger_batch_size_or}{workers} worker{'s' * (workers > 1)}."
+            f"empty last batch. Use {larger_batch_size_or}{workers} worker{'s' if workers > 1 else ''}."
         )
 
 

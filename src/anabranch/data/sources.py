@@ -258,7 +258,7 @@ def _name_typed_options(config: DataConfig) -> list[str]:
 
 def find_table_option(config: DataConfig) -> str | None:
     """Return the name of an option in use that applies only to tables, or None."""
-    names = ["ignore"] * bool(config.schema.ignored) + ["sample_weight"] * bool(config.schema.weights)
+    names = (["ignore"] if config.schema.ignored else []) + (["sample_weight"] if config.schema.weights else [])
     return next(iter(names + _name_typed_options(config)), None)
 
 

@@ -64,7 +64,7 @@ class LogScaling(Scaling):
 
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `read_target_scaling` restores the scaling exactly."""
-        names = "offset", "low", "high", *["correction"] * (self.correction is not None)
+        names = "offset", "low", "high", *(["correction"] if self.correction is not None else [])
         return super().as_json() | {"log": {name: getattr(self, name).tolist() for name in names}}
 
 

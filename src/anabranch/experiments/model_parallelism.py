@@ -64,7 +64,7 @@ class ScalingBenchmark:
         """Return the benchmark's speed-up curves for a chart: the paper's, if available, and the simulated one."""
         speed_ups = self._speed_ups(outcomes)
         paper = Series(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), reference=True)
-        return [*[paper] * bool(self.paper), Series(self.name, tuple(speed_ups), tuple(speed_ups.values()))]
+        return [*([paper] if self.paper else []), Series(self.name, tuple(speed_ups), tuple(speed_ups.values()))]
 
     def _speed_ups(self, outcomes: Mapping[str, Outcome]) -> dict[int, float]:
         return {row["ranks"]: row["speed_up"] for row in outcomes[self.folder].rows}

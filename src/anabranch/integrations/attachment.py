@@ -40,7 +40,9 @@ SHARDING_REMEDY = (
     "shard the model inside each site, use anabranch.spread in your own loop."
 )
 
-_HEADER, _STRATEGY, _OPTIMIZER = "header", "strategy/", "optimizer/"
+_HEADER = "header"
+_STRATEGY = "strategy/"
+_OPTIMIZER = "optimizer/"
 
 
 @dataclass(frozen=True)
@@ -93,8 +95,11 @@ class Attachment:
         size: int,
         steps_per_epoch: int | None,
     ) -> None:
-        self._strict, self._scaler, self._optimizers = settings.strict, scaler, unwrap_optimizers(optimizers)
-        self._module, self._parameters = module, [p for p in module.parameters() if p.requires_grad]
+        self._strict = settings.strict
+        self._scaler = scaler
+        self._optimizers = unwrap_optimizers(optimizers)
+        self._module = module
+        self._parameters = [p for p in module.parameters() if p.requires_grad]
         self._final_state: dict[str, Tensor] | None = None
         self._final_checksums: list[int] = []
         check_not_sharded(wrapper)
@@ -109,7 +114,8 @@ class Attachment:
         elif (group := options.get("process_group")) is not None:
             options["process_group"] = group() if callable(group) else group
             self.site = find_site(options["process_group"], size, wrappers)
-        self._process_group, self._size = options.get("process_group"), size
+        self._process_group = options.get("process_group")
+        self._size = size
         with ExitStack() as undo:
             if self.site:
                 undo.enter_context(self.site.confining_ddp())
@@ -117,7 +123,8 @@ class Attachment:
                 if options.get("examples") is not None:  # the ranks of a site must give it the same weight
                     options["examples"] = self.site.add(options["examples"])
             self.replica = spread(module, optimizers, settings.strategy, **options)
-            self.undo, self.is_active = undo.pop_all(), True
+            self.undo = undo.pop_all()
+            self.is_active = True
         self._is_group = bool(self.site) or (self.is_site and size > 1)
         self.rank = dist.get_rank() if self._is_group else 0 if self.is_site else self.replica.rank
         self.before_finishing: Callable[[], None] = lambda: None
@@ -193,7 +200,8 @@ class Attachment:
             self.replica.finish()
             if self.site:
                 self.site.share_module(self._module)
-            self._final_state, self._final_checksums = state, self._compute_checksums()
+            self._final_state = state
+            self._final_checksums = self._compute_checksums()
 
     def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
         """Finish training when the framework calls the method of `owner` that runs its last hooks.
@@ -302,7 +310,8 @@ class Attachment:
 
     def _parse(self, content: bytes | None) -> tuple[dict[str, Tensor], dict[str, Any], str]:
         """Return the tensors and the header in `content`, and the reason why they cannot be used, if any."""
-        rank, size = self.rank, self._size
+        rank = self.rank
+        size = self._size
         if content is None:
             causes = "was saved without SpreadCallback, with only the model, or after an error"
             return {}, {}, f"has no strategy state for rank {rank}. It {'is incomplete' if rank else causes}"
@@ -317,7 +326,8 @@ class Attachment:
         elif header["ranks"] != size:
             problem = f"was saved by {header['ranks']} rank(s), but this run has {size}"
         elif header.get("sites") != self._layout:
-            old, new = describe_sites(header.get("sites")), describe_sites(self._layout)
+            old = describe_sites(header.get("sites"))
+            new = describe_sites(self._layout)
             problem = f"was saved with {old}, but this run has {new}"
         elif changes := _describe_changes(header.get("options"), _list_options(self.replica.strategy)):
             problem = f"was saved with {changes}"

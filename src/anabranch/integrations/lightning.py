@@ -65,7 +65,8 @@ class SpreadCallback(Callback):
 
     def setup(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         """Reject Lightning strategies that do not keep the full model on every rank."""
-        self._loaded, strategy = None, trainer.strategy
+        self._loaded = None
+        strategy = trainer.strategy
         if isinstance(strategy, DeepSpeedStrategy) or not isinstance(strategy, DDPStrategy | SingleDeviceStrategy):
             raise UsageError(
                 f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer. "
@@ -85,7 +86,7 @@ class SpreadCallback(Callback):
                 "anabranch.spread in your own loop, or the callback for transformers."
             )
         steps = trainer.num_training_batches / trainer.accumulate_grad_batches
-        self._attachment = attachment = Attachment(
+        attachment = Attachment(
             self._settings,
             module,
             trainer.optimizers,
@@ -94,8 +95,10 @@ class SpreadCallback(Callback):
             size=trainer.world_size,
             steps_per_epoch=math.ceil(steps) if math.isfinite(steps) else None,
         )
+        self._attachment = attachment
         self.replica = attachment.replica
-        states, self._loaded = self._loaded, None
+        states = self._loaded
+        self._loaded = None
         if states is not None:
             content = states[attachment.rank].cpu().numpy().tobytes() if attachment.rank < len(states) else None
             attachment.resume(content, trainer.ckpt_path)
@@ -170,7 +173,8 @@ def _gather(content: bytes, trainer: Trainer) -> list[Tensor]:
 
     It uses the trainer's process group, which is still open after training.
     """
-    device, states = trainer.strategy.root_device, [torch.frombuffer(bytearray(content), dtype=torch.uint8)]
+    device = trainer.strategy.root_device
+    states = [torch.frombuffer(bytearray(content), dtype=torch.uint8)]
     length = torch.tensor([len(content)], device=device)
     if trainer.global_rank:
         dist.send(length, 0)

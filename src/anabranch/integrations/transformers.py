@@ -74,8 +74,9 @@ class SpreadCallback(TrainerCallback):
             raise UsageError(f"Remove the deepspeed or fsdp option. {SHARDING_REMEDY}")
         if self._attachment:  # the trainer does not tell callbacks when training fails
             self._attachment.abort(UsageError("Training was started again before it had ended."))
-        loader, scaler = objects["train_dataloader"], trainer.accelerator.scaler
-        self._attachment = attachment = Attachment(
+        loader = objects["train_dataloader"]
+        scaler = trainer.accelerator.scaler
+        attachment = Attachment(
             self._settings,
             objects["model"],
             [objects["optimizer"]],
@@ -84,7 +85,9 @@ class SpreadCallback(TrainerCallback):
             size=args.world_size,
             steps_per_epoch=math.ceil(len(loader) / args.gradient_accumulation_steps) if has_length(loader) else None,
         )
-        self.replica = replica = attachment.replica
+        self._attachment = attachment
+        replica = attachment.replica
+        self.replica = replica
         if checkpoint is not None and state.global_step:
             path = _get_state_path(checkpoint, attachment.rank)
             attachment.resume(path.read_bytes() if path.is_file() else None, checkpoint)
@@ -134,7 +137,9 @@ def _follow_job(attachment: Attachment, trainer: Any) -> None:
     if not hasattr(trainer, RUN_EPOCH):
         attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
         raise error
-    run_epoch, get_batch_samples, replica = getattr(trainer, RUN_EPOCH), trainer.get_batch_samples, attachment.replica
+    run_epoch = getattr(trainer, RUN_EPOCH)
+    get_batch_samples = trainer.get_batch_samples
+    replica = attachment.replica
 
     def skip(steps: int) -> None:
         with warnings.catch_warnings(action="ignore"):  # torch expects a step of the optimizer in between
@@ -169,7 +174,9 @@ class _Saving:
     """The contexts in which the trainer writes a checkpoint, and calls the `on_save` hooks afterwards."""
 
     def __init__(self, attachment: Attachment, trainer: Any, trial: Any) -> None:
-        self._attachment, self._trainer, self._trial = attachment, trainer, trial
+        self._attachment = attachment
+        self._trainer = trainer
+        self._trial = trial
         self._until_hooks_end: ExitStack | None = None
 
     @contextmanager
@@ -191,7 +198,8 @@ class _Saving:
             yield
 
     def _write_state(self) -> None:
-        attachment, trainer = self._attachment, self._trainer
+        attachment = self._attachment
+        trainer = self._trainer
         folder = Path(get_output_folder(trainer, self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
         try:
             content = attachment.serialize()
@@ -206,7 +214,8 @@ class _Saving:
 
 @contextmanager
 def _counting_local_tokens(args: Any) -> Iterator[None]:
-    previous, args.average_tokens_across_devices = args.average_tokens_across_devices, False
+    previous = args.average_tokens_across_devices
+    args.average_tokens_across_devices = False
     try:
         yield
     finally:

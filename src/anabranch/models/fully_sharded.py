@@ -201,7 +201,7 @@ class FullyShardedNetwork(ShardedNetwork):
             include_unused(True)  # A process whose examples skip a layer must still send a gradient for it.
         in_blocks = {id(p) for unit in units for p in unit.parameters()}
         has_own = any(id(p) not in in_blocks for p in module.parameters())
-        return cast(list[FSDPModule], [*units, *[module] * has_own])
+        return cast(list[FSDPModule], [*units, *([module] if has_own else [])])
 
     def _record_call(
         self, number: int, places: list[tuple[nn.Module, str, int]], _unit: nn.Module, _args: object, output: Any

@@ -49,7 +49,9 @@ class PottsGroups:
         self.discrete_groups = torch.tensor([n != GAUSSIAN for n in sizes]).to(device)
         sizes = group_widths(sizes)
         off, padding, width = sum(sizes), sum(sizes) + 1, max(2, *sizes)
-        rows = [[*range(end - n, end), *[off] * (n == 1)] for n, end in zip(sizes, accumulate(sizes), strict=True)]
+        rows = [
+            [*range(end - n, end), *([off] if n == 1 else [])] for n, end in zip(sizes, accumulate(sizes), strict=True)
+        ]
         table = torch.tensor([row + [padding] * (width - len(row)) for row in rows])
         self._table, self._units = table.to(device), (table.flatten() < off).nonzero()[:, 0].to(device)
         self.alone = torch.tensor([n == 1 for n in sizes for _ in range(n)]).to(device)

@@ -26,7 +26,7 @@ SEARCHED = (
     ("allreduce --compress bf16",),
     ("allreduce --compress powersgd",),
     tuple(
-        f"diloco --every {period}{f' --compress {codec}' * (codec != CODECS[0])}"
+        f"diloco --every {period}{f' --compress {codec}' if codec != CODECS[0] else ''}"
         for period in PERIODS
         for codec in CODECS
     ),

@@ -101,7 +101,7 @@ class Job:
         except UsageError:
             raise UsageError("sites that start separately do not support the strategy or its options") from None
         chosen, needed = self.count_connections()
-        prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " * (needed > chosen > 0)
+        prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " if needed > chosen > 0 else ""
         options += ["--join", address, "--min-replicas", topology.workers]
         sites = (
             [*options, "--site", f"{site}/{topology.workers}", "--out", f"{folder}-site-{site}"]

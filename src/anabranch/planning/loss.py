@@ -79,7 +79,7 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, t
     }
     if exceeded := [limit for limit, holds in limits.items() if not holds]:
         # A test compares these figures with benchmarks/published_plans/loss.csv.
-        risk = " (published runs with periods of 500 to 1,000 lost up to 17%)" * (period > PERIODS[-1])
+        risk = " (published runs with periods of 500 to 1,000 lost up to 17%)" if period > PERIODS[-1] else ""
         return LossCost(gap=f"the fitted law covers only {' and '.join(exceeded)}{risk}")
     penalty = compute_penalty(size, workers, period)
     low, factor, high = (compute_token_factor(size, tokens, penalty + side * MARGIN) for side in (-1, 0, 1))

@@ -110,7 +110,7 @@ def _profile_pretrained(name: str, module: Any, example: Any, sequence_length: i
         profile = replace(sizes, sequence_length=sequence_length).to_profile()
         # The remainder, mostly position embeddings and biases, needs almost no FLOPs but has a gradient.
         embedding, rest = profile.layers[0], max(0, sum(p.numel() for p in module.parameters()) - profile.parameters)
-        count, shapes = embedding.parameters + rest, embedding.shapes + ((rest,),) * (rest > 0)
+        count, shapes = embedding.parameters + rest, embedding.shapes + (((rest,),) if rest > 0 else ())
         embedding = replace(embedding, parameters=count, trainable_parameters=count, shapes=shapes)
         return replace(profile, name=name, layers=(embedding, *profile.layers[1:]), notes=notes)
     if supports_custom_attention(module):

@@ -84,7 +84,7 @@ class Planner:
             yield warning
         for gap, names in _group(outcomes, "loss_gap").items():
             remedy = "Measure the steps to equal loss with `compare`, and pass --comparison (in Python, comparison=)."
-            yield f"The loss of {names} is not predicted, because {gap}. {remedy * (not self.measured)}".rstrip()
+            yield f"The loss of {names} is not predicted, because {gap}. {'' if self.measured else remedy}".rstrip()
         if any(outcome.row.loss_penalty for outcome in outcomes):
             yield (
                 "The loss penalty is that of published, tuned runs. The range of the time to equal loss allows for "

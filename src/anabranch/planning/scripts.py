@@ -30,7 +30,7 @@ def wrap_command(command: str, width: int) -> list[str]:
             lines.append(part)
         lines[-1] += " "
     return [
-        f"{'  ' * bool(n)}{line}\\" if n + 1 < len(lines) else f"{'  ' * bool(n)}{line[:-1]}"
+        f"{'  ' if n else ''}{line}\\" if n + 1 < len(lines) else f"{'  ' if n else ''}{line[:-1]}"
         for n, line in enumerate(lines)
     ]
 
@@ -46,11 +46,11 @@ def make_scripts(plan: PlanFigures) -> dict[str, str]:
             match = re.match(r"(?:env \S+ )?torchrun (?:--nnodes (\d+))?.*? --nproc-per-node (\d+)", command)
             nodes, per_node = (int(match[1] or 1), int(match[2])) if match else (1, 1)
             check = f': "${{{FIRST_NODE}:?Set it to the first node, and run this on all {nodes} nodes}}"\n'
-            scripts[f"{folder}/{name}.sh"] = f"#!/bin/sh\n{check * (nodes > 1)}exec {text}\n"
+            scripts[f"{folder}/{name}.sh"] = f"#!/bin/sh\n{(check if nodes > 1 else '')}exec {text}\n"
             if name == "coordinator":  # It must stay at a known address.
                 continue
             resources = "--exclusive" if plan.device == "CPU" else f"--exclusive --gpus-per-node={per_node}"
-            first = f'{FIRST_NODE}=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)\n' * (nodes > 1)
+            first = f'{FIRST_NODE}=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)\n' if nodes > 1 else ""
             header = f"#!/bin/sh\n#SBATCH --nodes={nodes} --ntasks-per-node=1 {resources}\n"
             scripts[f"{folder}/{name}.sbatch"] = f"{header}{first}exec srun {text}\n"
     return scripts

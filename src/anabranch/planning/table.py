@@ -46,7 +46,7 @@ def format_commands(row: PlanRow | None) -> list[str]:
     lines = []
     for name, command in name_commands(row.commands if row else ()).items():
         place = "on a machine that all sites can reach" if name == "coordinator" else name.replace("site-", "at site ")
-        nodes = ", on each node, with FIRST_NODE set to the first" * ("--nnodes" in command)
+        nodes = ", on each node, with FIRST_NODE set to the first" if "--nnodes" in command else ""
         lines += [f"# {'to train' if name == 'train' else place}{nodes}", *wrap_command(command, COLUMNS - 2)]
     return [*wrap_lines(f"commands for {row.strategy}", COLUMNS, "# ", rest="# "), *lines] if row and lines else []
 
@@ -56,14 +56,14 @@ def make_loss_table(plan: PlanFigures) -> tuple[list[str], list[list[str]]]:
     rows = [row for row in plan.rows if row.gpu_hours is not None]
     has_price = any(row.cost is not None for row in rows)
     hours = "process-hours" if plan.device == "CPU" else "GPU-hours"
-    headers = ["strategy", "loss penalty", "time to equal loss", "range", hours, *["cost"] * has_price]
+    headers = ["strategy", "loss penalty", "time to equal loss", "range", hours, *(["cost"] if has_price else [])]
     return headers, [
         [
             row.strategy,
             _UNKNOWN if row.loss_penalty is None else f"{row.loss_penalty:+.1%}" if row.loss_penalty else "0",
             _format_time_to_loss(row.equal_loss_seconds) if row.equal_loss_range else _UNKNOWN,
             _format_range(row),
-            *(_format_amount(amount or 0.0) for amount in (row.gpu_hours, *[row.cost] * has_price)),
+            *(_format_amount(amount or 0.0) for amount in (row.gpu_hours, *([row.cost] if has_price else []))),
         ]
         for row in rows
     ]

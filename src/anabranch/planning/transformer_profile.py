@@ -79,8 +79,9 @@ class TransformerSizes(TransformerShape):
         hidden, ffn, tokens, active = self.hidden, self.ffn, self.sequence_length, self.active_experts or 1
         queries, keys = self.heads * self.head_size, self.kv_heads * self.head_size
         shared = [(queries, hidden), (keys, hidden), (keys, hidden), (hidden, queries)]
-        mlp = [(ffn, hidden)] * (1 + self.gated) + [(hidden, ffn)]
-        shared += [(self.experts, hidden)] * bool(self.experts)  # the router
+        mlp = [(ffn, hidden)] * (2 if self.gated else 1) + [(hidden, ffn)]
+        if self.experts:
+            shared.append((self.experts, hidden))  # the router
         held = [(self.experts, *shape) for shape in mlp] if self.experts else mlp
         attention = 4 * count_attended(tokens, self.window) * queries
         scores = 0 if self.fused_attention else self.heads * tokens

@@ -119,7 +119,8 @@ def _check_cnn(model: ModelDescription, dataset: Dataset) -> None:
     if outputs != dataset.outputs:
         *lower_layers, last_layer = model.network.layers
         corrected = replace(
-            model.network, layers=(*lower_layers, *[last_layer] * (outputs is None), FullyConnected(dataset.outputs))
+            model.network,
+            layers=(*lower_layers, *([last_layer] if outputs is None else []), FullyConnected(dataset.outputs)),
         )
         mismatch = f"has {outputs} outputs" if outputs else f"ends with the layer {last_layer}"
         raise UsageError(

@@ -87,9 +87,10 @@ def check_model_fits(model: ModelDescription, parts: int = 1, copies: int = 1) -
     parameters = sum(parameter.numel() for parameter in build_language_model(model, on_meta=True).parameters())
     needed, memory = parameters * torch.float32.itemsize * copies / parts, get_machine_memory()
     if needed > memory:
+        split = f" when split into {parts} shards" if parts > 1 else ""
         raise UsageError(
             f"{model} has {parameters:,} parameters and needs at least {format_memory_size(needed)} of memory"
-            f"{f' when split into {parts} shards' * (parts > 1)}, but this machine has {format_memory_size(memory)}. "
+            f"{split}, but this machine has {format_memory_size(memory)}. "
             f"Use a smaller model, or shard it over {'more' if parts > 1 else 'several'} machines with "
             f"{flag('model_parallel')} N {flag('parallelism')} fsdp."
         )

@@ -503,4 +503,4 @@ def describe_sites(membership: list[dict[str, Any]]) -> str:
     complete, missed = [*contributors.values()].count(sites), total - len(contributors)
     text = f"one of {sites:,} sites; all took part in {complete:,} of {format_count(total, 'round')}"
     absence = f". This site missed {format_count(missed, 'round')}, which its training loss leaves out"
-    return text + absence * (missed > 0)
+    return text + absence if missed > 0 else text

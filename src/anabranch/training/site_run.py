@@ -79,7 +79,9 @@ class SiteRun:
         self, strategy: Strategy, network: nn.Module, name: str, make_task: Callable[[TaskState | None], Task]
     ) -> Task:
         """Run `strategy` with the other sites. Its task starts again whenever they have sent their state."""
-        journal, comm, began = self.journal, self.replica.team, time.monotonic()
+        journal = self.journal
+        comm = self.replica.team
+        began = time.monotonic()
         task = make_task(journal.restored(name))
         journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
         with ExitStack() as undo:
@@ -109,9 +111,11 @@ class SiteRun:
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)
             sites.close()
-            usage, waited = membership.protocol.meter.read(), membership.waited
+            usage = membership.protocol.meter.read()
+            waited = membership.waited
             if sites.fixed:
-                usage, waited = get_link_usage(sites.fixed) or usage, cast(Any, sites.fixed).time_spent().waiting
+                usage = get_link_usage(sites.fixed) or usage
+                waited = cast(Any, sites.fixed).time_spent().waiting
             meters = [*usage, time.monotonic() - began - waited, waited]
             journal.record_link(torch.tensor(meters, dtype=torch.float64, device="cpu"))
         journal.end()
@@ -125,7 +129,8 @@ class SiteRun:
         return adopted
 
     def _join(self, strategy: Strategy, network: nn.Module, task: Task, *, shares_outer: bool) -> Membership:
-        options, ranks = self.run.config.parallel, get_untimed(self.ranks)
+        options = self.run.config.parallel
+        ranks = get_untimed(self.ranks)
         token = broadcast_text(ranks, make_token())
         shared_settings = describe_strategy(strategy, "join") | self._describe_options(task)
         for name in OUTER_OPTIONS if shares_outer else ():
@@ -147,7 +152,8 @@ class SiteRun:
 
     def _describe_options(self, task: Task) -> dict[str, str]:
         """Return what else must be equal on all sites. Their data may differ, but not how those are prepared."""
-        config, preparation = self.run.config, self.run.dataset.preparation
+        config = self.run.config
+        preparation = self.run.dataset.preparation
         names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] == "training" and name not in _OWN_OPTIONS]
         shared_settings = {to_standard_name(name): str(config[name]) for name in names}
         shared_settings["epochs"] = str(

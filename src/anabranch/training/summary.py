@@ -162,7 +162,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     lines, is_detailed = [], verbose or not _is_ordinary_training(summary)
     for task in summary["tasks"]:
         # After a number of steps, it would read as the loss of the last one.
-        final_loss = f"{'mean ' * ('steps' in task)}{task['quantity']} {task['error']:.4g}"
+        final_loss = f"{'mean ' if 'steps' in task else ''}{task['quantity']} {task['error']:.4g}"
         best_epoch_text = "".join(
             f", kept {unit} {task[f'kept_{unit}']}" for unit in ("epoch", "step") if f"kept_{unit}" in task
         )
@@ -252,7 +252,7 @@ def describe_ranks(
     details = f", {format_count(servers, 'server')}" if servers else ""
     details += f" of {split} ranks" if split > 1 else ""
     details += f", {format_count(data_servers, 'data server')}" if data_servers else ""
-    details += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
+    details += f" on {processes} process{'es' if processes > 1 else ''}" if processes else ""
     return (
         f"{format_count(workers, 'worker')}{details}, {world} backend, {format_count(threads, 'thread')}{per_process}"
     )
@@ -318,7 +318,7 @@ def _format_speed(task: dict[str, Any], *, verbose: bool) -> list[str]:
         return [rate]
     executed, peak, dense = (_format_rate(task[f"{kind}gflop_per_second"]) for kind in ("executed_", "peak_", ""))
     operations = f"{executed} of {peak} GFLOP/s, {dense} counting skipped zeros"
-    return [f"{rate}, {task['fraction_of_limit']:.0%} of peak matmul speed", *[operations] * verbose]
+    return [f"{rate}, {task['fraction_of_limit']:.0%} of peak matmul speed", *([operations] if verbose else [])]
 
 
 def _format_rate(gflops: float) -> str:

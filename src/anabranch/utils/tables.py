@@ -44,7 +44,7 @@ def format_table(
     layout = _Layout([escape_unprintable(header) for header in headers], body, left, width)
     lines = wrap_lines(title, width)
     for number, columns in enumerate(layout.split_columns(keys)):
-        lines += [""] * bool(number) + layout.format(columns)
+        lines += ([""] if number else []) + layout.format(columns)
     return lines
 
 

@@ -59,7 +59,7 @@ def is_dtensor(tensor: Tensor) -> bool:
 
 def get_storage_id(tensor: Tensor) -> int:
     """Return the identity of the storage of `tensor`. Its data pointer is 0 on the meta device, and can be shared."""
-    return tensor.untyped_storage()._cdata
+    return int(tensor.untyped_storage()._cdata)
 
 
 def count_storage_references(storage_id: int) -> int:
@@ -86,7 +86,7 @@ def is_factory(function: Callable[..., Any]) -> bool:
     """Return whether `function` creates tensors on the default device. A list of our own would miss new ones."""
     from torch.utils._device import _device_constructors
 
-    return function in _device_constructors()  # type: ignore[no-untyped-call]
+    return function in _device_constructors()
 
 
 def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

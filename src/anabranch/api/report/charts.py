@@ -212,7 +212,7 @@ def _data_table(caption: str, spec: ChartSpec) -> Table:
         rows = [
             (
                 format_value(x_value),
-                *(format_value(curve.y[n]) + y.suffix * (curve.y[n] is not None) for curve in series),
+                *(format_value(curve.y[n]) + (y.suffix if curve.y[n] is not None else "") for curve in series),
             )
             for n, x_value in enumerate(series[0].x if series else ())
         ]

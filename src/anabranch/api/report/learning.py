@@ -127,7 +127,7 @@ def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
     return [
         build_line_chart(
             "test-loss",
-            f"{split.capitalize()}{' and training' * (len(runs) == 1)} loss per {get_unit(runs)}",
+            f"{split.capitalize()}{' and training' if len(runs) == 1 else ''} loss per {get_unit(runs)}",
             note,
             series,
             build_epoch_axis(series, get_unit(runs)),

@@ -81,7 +81,7 @@ def _format_section(section: Section, defaults: Any) -> Iterator[str]:
 
 def _format_name(option: CommandOption) -> str:
     if option.is_switch or option.is_optional_switch:
-        return f"--{'[no-]' * (option.is_negatable or option.is_optional_switch)}{option.name}"
+        return f"--{'[no-]' if option.is_negatable or option.is_optional_switch else ''}{option.name}"
     types = [member.__name__.upper() for member in option.members if member in (int, float, str)]
     metavar = option.settings.metavar or "|".join([*types, *option.choices])
     metavar = metavar.strip("{}").replace(",", "|")

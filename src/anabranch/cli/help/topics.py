@@ -167,7 +167,11 @@ class Topics:
         if name in GENERAL | SPECIAL:
             title, names = (GENERAL | SPECIAL)[name]
             return [
-                Section(title, self._select(f"{names} {ADVANCED.get(name, '')}"), _OWN_DEFAULTS * (name == "training"))
+                Section(
+                    title,
+                    self._select(f"{names} {ADVANCED.get(name, '')}"),
+                    _OWN_DEFAULTS if name == "training" else "",
+                )
             ]
         if name in ("strategy", "strategies"):
             title = f"Strategies (for their options, run `anabranch {self._command} --help NAME`)"
@@ -217,7 +221,9 @@ class Topics:
         if model.max_default_batch:
             defaults["batch_size"] = f"{model.max_default_batch} or less"
         flags = ", ".join(f"--{key.replace('_', '-')} {value}" for key, value in defaults.items())
-        note = f"--model {example}: {meaning[0].lower()}{meaning[1:]}" + f" Its defaults are {flags}." * bool(flags)
+        note = f"--model {example}: {meaning[0].lower()}{meaning[1:]}" + (
+            f" Its defaults are {flags}." if flags else ""
+        )
         return Section(f"Model {name}", options, note)
 
     def _describe_strategy(self, name: str) -> Section:

@@ -23,7 +23,9 @@ from anabranch.errors import CommunicationError
 
 T = TypeVar("T")
 
-_MAX_HEADER_BYTES, _PINNED_BYTES, _MAX_CONNECTIONS = 16 << 20, 16 << 20, 64
+_MAX_HEADER_BYTES = 16 << 20
+_PINNED_BYTES = 16 << 20
+_MAX_CONNECTIONS = 64
 
 
 def run_in_background(function: Callable[[], T]) -> Future[T]:
@@ -64,8 +66,14 @@ class Connections:
     def __init__(
         self, client: StoreClient, job: Job, name: str, site_rank: int, rank: int, size: int, address: str
     ) -> None:
-        self.name, self.active_at, self.is_closed = name, time.monotonic(), False
-        self._client, self._site_rank, self._rank, self._size, self._address = client, site_rank, rank, size, address
+        self.name = name
+        self.active_at = time.monotonic()
+        self.is_closed = False
+        self._client = client
+        self._site_rank = site_rank
+        self._rank = rank
+        self._size = size
+        self._address = address
         self._round_trip = job.round_trip
         self._count = min(job.connections or choose_connections(job.round_trip, max(2, size)) or 1, _MAX_CONNECTIONS)
         self._groups: list[Future[ProcessGroup]] = []
@@ -119,7 +127,8 @@ class _WatchedWork:
     """A Gloo send or receive that records when it completes, so that the protocol can detect a stalled link."""
 
     def __init__(self, connections: Connections, work: Work) -> None:
-        self._connections, self._work = connections, work
+        self._connections = connections
+        self._work = work
 
     def wait(self) -> None:
         self._work.wait(GLOO_TIMEOUT)
@@ -134,14 +143,17 @@ class _LogStore(Store):
 
     def __init__(self, client: StoreClient, connections: Connections) -> None:
         super().__init__()
-        self._client, self._connections, self._own = client, connections, dict[str, str]()
+        self._client = client
+        self._connections = connections
+        self._own = dict[str, str]()
 
     def set(self, key: str, value: Any) -> None:
         self._own[key] = (value.encode() if isinstance(value, str) else bytes(value)).hex()
         self._post_missing({})
 
     def get(self, key: str) -> bytes:
-        job, name = self._client.job, self._connections.name
+        job = self._client.job
+        name = self._connections.name
         while key not in (known := (job.addresses.get(name, {}) if job else {})) | self._own:
             if self._connections.is_closed:
                 raise RuntimeError("The connections were closed.")

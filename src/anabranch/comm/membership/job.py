@@ -170,7 +170,7 @@ class Job:
             return _parse_job(event["job"])
         if kind in ("hello", "forget"):
             others = [process for process in self.roster if process != event["process"]]
-            return replace(self, roster=others + [str(event["process"])] * (kind == "hello"))
+            return replace(self, roster=[*others, str(event["process"])] if kind == "hello" else others)
         if kind == "address":
             if event["group"] in (self.group, self.transfer):
                 self.addresses.setdefault(event["group"], {})[str(event["key"])] = str(event["value"])
@@ -263,6 +263,7 @@ def _parse_arrival(values: list[Any]) -> Arrival:
 def _parse_job(content: dict[str, Any]) -> Job:
     names = {key: name for name, key in _KEYS.items()}
     job = Job(**{names.get(key, key): value for key, value in content.items()})
-    job.position, job.last = Position(*map(int, job.position)), job.last and Commit(*job.last)
+    job.position = Position(*map(int, job.position))
+    job.last = job.last and Commit(*job.last)
     job.arrivals = {process: _parse_arrival(list(values)) for process, values in job.arrivals.items()}
     return job

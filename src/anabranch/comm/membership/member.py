@@ -31,8 +31,11 @@ Record = dict[str, Any]
 Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
 """A function that finishes any round in flight, and returns the step count and the tensors that a newcomer needs."""
 
-_CHECK_SECONDS, _GRACE_TIMEOUTS = 0.1, 3
-_REPORT_SECONDS, _WARN_SECONDS, _STOP_SECONDS = 1.0, 60.0, 5.0
+_CHECK_SECONDS = 0.1
+_GRACE_TIMEOUTS = 3
+_REPORT_SECONDS = 1.0
+_WARN_SECONDS = 60.0
+_STOP_SECONDS = 5.0
 
 
 class Rejoined(Exception):
@@ -40,7 +43,8 @@ class Rejoined(Exception):
 
     def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
         super().__init__(f"This site continues from step {steps:,}.")
-        self.steps, self.tensors = steps, tensors
+        self.steps = steps
+        self.tensors = tensors
 
 
 class Hooks(NamedTuple):
@@ -54,7 +58,9 @@ class Round:
     """A round of synchronization that runs in a background thread. `future` receives the result of `work`."""
 
     def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
-        self.work, self.proposal, self.future = work, proposal, run_in_background(work)
+        self.work = work
+        self.proposal = proposal
+        self.future = run_in_background(work)
 
 
 def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
@@ -97,14 +103,20 @@ class Membership:
         reduce: Callable[[Tensor, Op], None],
         record: Callable[[Record], None] | None = None,
     ) -> None:
-        self.settings, self.protocol = settings, RoundProtocol(settings, position)
-        self.name, self.hooks = get_name(settings.site), Hooks()
-        self._members, self.has_left, self.waited = [self.name], False, 0.0
+        self.settings = settings
+        self.protocol = RoundProtocol(settings, position)
+        self.name = get_name(settings.site)
+        self.hooks = Hooks()
+        self._members = [self.name]
+        self.has_left = False
+        self.waited = 0.0
         self.log: list[Record] = []
-        self._reduce, self._record = reduce, record or self.log.append
+        self._reduce = reduce
+        self._record = record or self.log.append
         self._blocked_since: float | None = None
         self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
-        self._has_entered, self._began = False, time.monotonic()
+        self._has_entered = False
+        self._began = time.monotonic()
 
     @property
     def members(self) -> list[str]:
@@ -130,14 +142,16 @@ class Membership:
 
         Raises `Rejoined` if this site has received the job's state in place of its own.
         """
-        began, protocol = time.monotonic(), self.protocol
+        began = time.monotonic()
+        protocol = self.protocol
         while True:
             job = self._await(protocol.wait_for_admission)
             if isinstance(job, Received):
                 raise self._accept(job)
             # After all sites have stopped, one that is a little late may hold a newer state than the first.
             is_early = time.monotonic() - self._began < _GRACE_TIMEOUTS * protocol.client.timeout
-            [missing] = self.max_over_site(max(self.settings.min_replicas, job.expected * is_early) - len(job.ready))
+            needed = max(self.settings.min_replicas, job.expected) if is_early else self.settings.min_replicas
+            [missing] = self.max_over_site(needed - len(job.ready))
             self.admit(export)
             protocol.report_missing_sites(job, max(missing, 0))
             if missing <= 0:
@@ -145,7 +159,8 @@ class Membership:
             self._handle_wait(is_blocked=True, may_stop=True, saves=False)
             protocol.check_timeout(time.monotonic() - began)
             protocol.client.wait(job, _CHECK_SECONDS)
-        self._blocked_since, self._members = None, list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
+        self._blocked_since = None
+        self._members = list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
         if not self._has_entered:
             self._has_entered = True
             self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
@@ -160,7 +175,8 @@ class Membership:
         Raises:
             Rejoined: The round continued without this site, which has since been admitted again.
         """
-        before, began = self.protocol.position, time.monotonic()
+        before = self.protocol.position
+        began = time.monotonic()
         outcome = self._await(pending.work, pending.future)
         if isinstance(outcome, Received):
             raise self._accept(outcome)
@@ -169,11 +185,14 @@ class Membership:
                 notice(
                     f"The other sites did not end their training with {self.name}, so their weights differ from its."
                 )
-            self.has_left, self._members = True, [self.name]
+            self.has_left = True
+            self._members = [self.name]
             return pending.proposal.exchange(None), pending.proposal.arrival.weight
-        job, last = outcome.job, outcome.job.last
+        job = outcome.job
+        last = outcome.job.last
         assert last is not None
-        self.protocol.position, members = job.position, [get_name(member) for member in last.weights]
+        self.protocol.position = job.position
+        members = [get_name(member) for member in last.weights]
         dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
         contributors = [get_name(member) for member, weight in last.weights.items() if weight]
         for name in sorted(set(members) - set(self._members)):
@@ -194,11 +213,13 @@ class Membership:
 
     def admit(self, export: Export) -> None:
         """If this site is the oldest member, admit the waiting sites and send them the state from `export`."""
-        protocol, job = self.protocol, self.protocol.client.job
+        protocol = self.protocol
+        job = self.protocol.client.job
         is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(protocol.list_waiting(job))
         if self.has_left or not self._broadcast_in_site(is_wanted)[0]:
             return
-        began, ended = time.monotonic(), threading.Event()
+        began = time.monotonic()
+        ended = threading.Event()
         future = run_in_background(partial(protocol.serve_newcomers, *export(), ended))
         try:
             while not self._broadcast_in_site(future.done())[0]:
@@ -216,12 +237,14 @@ class Membership:
 
         No site may leave or join afterwards.
         """
-        settings, members = self.settings, list[str]()
+        settings = self.settings
+        members = list[str]()
         while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
             self.enter(export)
             self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda _: None)))
             members = sorted(self._members)
-        self._members, timeout = members, read_join_seconds()
+        self._members = members
+        timeout = read_join_seconds()
         key = hashlib.sha256(f"{self.protocol.position} {settings.site_rank}".encode()).hexdigest()
         store = PrefixStore(key, settings.coordinator.connect(timeout))
         comm = TorchCommunicator.connect(
@@ -232,7 +255,10 @@ class Membership:
 
     def _broadcast_in_site(self, *numbers: int) -> list[int]:
         """Return the `numbers` of the site's first process, on all of its processes."""
-        self._reduce(values := torch.tensor(numbers, device="cpu").long() * (self.settings.site_rank == 0), "sum")
+        values = torch.tensor(numbers, device="cpu").long()
+        if self.settings.site_rank != 0:
+            values.zero_()
+        self._reduce(values, "sum")
         return values.tolist()
 
     def _await(self, work: Callable[[], T], future: Future[T] | None = None) -> T:
@@ -240,7 +266,9 @@ class Membership:
 
         If `work` is already running, pass its `future`.
         """
-        future, began, protocol = future or run_in_background(work), time.monotonic(), self.protocol
+        future = future or run_in_background(work)
+        began = time.monotonic()
+        protocol = self.protocol
         while True:
             wait([future], _CHECK_SECONDS)
             if is_done := future.done():
@@ -265,11 +293,13 @@ class Membership:
         if not is_blocked:
             self._blocked_since = None
         elif self._blocked_since is None:
-            self._blocked_since, self._wait_level = time.monotonic(), 0
+            self._blocked_since = time.monotonic()
+            self._wait_level = 0
         seconds = time.monotonic() - (self._blocked_since or time.monotonic())
         [level] = self._broadcast_in_site((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
-            self._wait_level, missing = level, self.protocol.waiting_for or "the other sites"
+            self._wait_level = level
+            missing = self.protocol.waiting_for or "the other sites"
             if level == 1:
                 self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if saves:
@@ -281,8 +311,11 @@ class Membership:
             self.hooks.check_stop()
 
     def _accept(self, received: Received) -> Rejoined:
-        job, was_member = received.job, self._has_entered
-        self.protocol.position, self._has_entered, self._blocked_since = job.position, True, None
+        job = received.job
+        was_member = self._has_entered
+        self.protocol.position = job.position
+        self._has_entered = True
+        self._blocked_since = None
         self._members = [get_name(member) for member in job.ready]
         sender = get_name(job.members[0])
         text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {sender}."

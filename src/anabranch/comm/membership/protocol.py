@@ -120,12 +120,12 @@ class _Transfer:
         """
         now = time.monotonic()
         if not self.future.done():
-            return "no data arrived" * (now - max(self.since, self.connections.active_at) > timeout)
+            return "no data arrived" if now - max(self.since, self.connections.active_at) > timeout else ""
         if not isinstance(error := self.future.exception(), RuntimeError | UsageError):
             self.future.result()
             return ""
         self.failed_at = self.failed_at or now
-        return str(error).splitlines()[0] * (now - self.failed_at > _DIAGNOSIS_SECONDS)
+        return str(error).splitlines()[0] if now - self.failed_at > _DIAGNOSIS_SECONDS else ""
 
     @property
     def has_result(self) -> bool:
@@ -143,21 +143,30 @@ class RoundProtocol:
     """
 
     def __init__(self, settings: SiteSettings, position: Position) -> None:
-        self.settings, self.position, self.max_bytes = settings, position, 0
-        self.is_outside, self.waiting_for, self.meter = False, "", LinkMeter()
-        self._site, self._process = settings.site, f"{settings.site}#{settings.site_rank}"
-        self._limit, self._connections_asked = read_join_seconds(), read_connections() or 0
+        self.settings = settings
+        self.position = position
+        self.max_bytes = 0
+        self.is_outside = False
+        self.waiting_for = ""
+        self.meter = LinkMeter()
+        self._site = settings.site
+        self._process = f"{settings.site}#{settings.site_rank}"
+        self._limit = read_join_seconds()
+        self._connections_asked = read_connections() or 0
         text = json.dumps(
             dict(settings.shared_settings) | {"the number of processes per site": str(settings.site_size)}
         )
-        self._shared_settings, self._settings_hash = json.loads(text), hashlib.sha256(text.encode()).hexdigest()[:16]
+        self._shared_settings = json.loads(text)
+        self._settings_hash = hashlib.sha256(text.encode()).hexdigest()[:16]
         self.address = settings.address or find_route_address([settings.coordinator.host]) or LOOPBACK
         self.client = StoreClient(settings.coordinator, self._process, (self._settings_hash, text))
         self.client.listen(self.address)
         self._known: Job | None = None  # the job as it last was with this site as a member
         self._connections: Connections | None = None
         self._transfers: list[_Transfer] = []
-        self._has_seen_job, self._failed_receives, self._progress_at = False, 0, time.monotonic()
+        self._has_seen_job = False
+        self._failed_receives = 0
+        self._progress_at = time.monotonic()
         self._is_closed = False
 
     def close(self) -> None:
@@ -168,7 +177,8 @@ class RoundProtocol:
             transfer.connections.close()
         # A thread that leaves Gloo while the interpreter exits would abort it.
         wait([transfer.future for transfer in self._transfers], self.client.timeout)
-        self._transfers, self._connections = [], None
+        self._transfers = []
+        self._connections = None
 
     def update_status(self, **status: object) -> None:
         """Add `status` to the heartbeat that the other sites and the coordinator see."""
@@ -176,7 +186,8 @@ class RoundProtocol:
 
     def wait_for_members_to_finish(self, members: Sequence[str]) -> None:
         """Wait until the `members` have seen the end of the job. This process may host the store that they need."""
-        client, deadline = self.client, time.monotonic() + self.client.timeout
+        client = self.client
+        deadline = time.monotonic() + self.client.timeout
         self.update_status(finished=True)
         while time.monotonic() < deadline and client.unreachable_seconds < 1 + 3 * client.round_trip and client.job:
             processes = [process for member in members for process in client.job.list_processes(member)]
@@ -220,14 +231,18 @@ class RoundProtocol:
         If the others drop this site, wait until it is admitted again, and return the state that it has received. Return
         None instead if the site's training is ending.
         """
-        attempt, transfer, voted = None, None, None
-        arrived, since = set[str](), time.monotonic()
+        attempt = None
+        transfer = None
+        voted = None
+        arrived = set[str]()
+        since = time.monotonic()
         for job in self._follow():
             if voted and job.last and (job.last.attempt, job.position.round) == (voted[0], self.position.round + 1):
                 self._known = job
                 return Committed(job, voted[1])
             if job.attempt != attempt:
-                attempt, transfer = job.attempt, None
+                attempt = job.attempt
+                transfer = None
             if self._connections and self._connections.name != job.group:
                 self._connections.close()
                 self._connections = None
@@ -259,11 +274,14 @@ class RoundProtocol:
 
         Only the site's first process admits. The other processes send their shards, until `ended` is set.
         """
-        transfer, tried, admitted = None, list[str](), list[str]()
+        transfer = None
+        tried = list[str]()
+        admitted = list[str]()
         for job in self._follow():
             if transfer and transfer.connections.name != job.transfer:
                 transfer.connections.close()
-                transfer, admitted = None, [site for site in tried if site in job.ready]
+                transfer = None
+                admitted = [site for site in tried if site in job.ready]
             is_sender = job.members[:1] == [self._site] and job.position == self.position
             if is_sender and job.receiver:
                 if transfer is None:
@@ -294,8 +312,12 @@ class RoundProtocol:
 
     def _follow(self) -> Iterator[Job]:
         """Yield the job whenever it changes, and at short intervals. Raise an error if it stalls for too long."""
-        client, job, progress = self.client, None, None
-        client.is_busy, self._progress_at, self.waiting_for = True, time.monotonic(), ""
+        client = self.client
+        job = None
+        progress = None
+        client.is_busy = True
+        self._progress_at = time.monotonic()
+        self.waiting_for = ""
         client.refresh()
         try:
             while not self._is_closed:
@@ -342,15 +364,18 @@ class RoundProtocol:
             self.waiting_for = "the end of the current round, at which this site is admitted"
         elif self.is_outside:
             self.waiting_for = ""
-        self.is_outside, waits = place == "outside", self._settings_hash if place == "outside" and not is_ending else ""
+        self.is_outside = place == "outside"
+        waits = self._settings_hash if place == "outside" and not is_ending else ""
         if waits != self.client.status.get("waits"):
             self.update_status(waits=waits, **self._link)
         self._has_seen_job |= bool(job.members)
         return place
 
     def _choose_request(self, job: Job, *, is_ending: bool) -> Literal["member", "pending", "outside"]:
-        position, is_member = self.position, self._site in job.members
-        is_same_job, is_current = position.origin == job.position.origin, job.position == position
+        position = self.position
+        is_member = self._site in job.members
+        is_same_job = position.origin == job.position.origin
+        is_current = job.position == position
         if job.receiver == self._site:
             return "outside"
         if is_member and is_current and job.settings_hash == self._settings_hash:
@@ -391,9 +416,8 @@ class RoundProtocol:
         """Ask to replace `job` by one that starts from this site's state."""
         known = self._known if self._known and self._known.position == self.position else None
         members = [*(known.ready if known else self.settings.initial_sites), self._site]
-        members += job.ready * (
-            job.settings_hash == self._settings_hash
-        )  # Each of them finds out whether it has this state.
+        if job.settings_hash == self._settings_hash:  # Each of those sites finds out whether it has this state.
+            members += job.ready
         claimed = replace(
             Job(round_trip=known.round_trip, connections=known.connections, last=known.last) if known else Job(),
             settings_hash=self._settings_hash,
@@ -406,13 +430,15 @@ class RoundProtocol:
     def _may_join(self, job: Job) -> bool:
         """Return whether this site may join `job`. If it may not, raise an error once the members prove to be alive."""
         same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
-        witnesses, problem = job.members, None
+        witnesses = job.members
+        problem = None
         if job.settings_hash != self._settings_hash:
             problem = self._describe_difference(self.client.get_shared_settings(job.settings_hash))
         elif self.position.origin != job.position.origin and self.position.round and job.position.round:
             problem = "it holds the state of another job. Use another coordinator, or start this site without resuming"
         elif same_name:
-            witnesses, problem = same_name, "a running site has the same name. Give each site a name of its own"
+            witnesses = same_name
+            problem = "a running site has the same name. Give each site a name of its own"
         elif len(job.members) >= self._max_members:
             problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more"
         heartbeats = [self.client.heartbeats.get(job.list_processes(member)[0]) for member in witnesses]
@@ -434,7 +460,7 @@ class RoundProtocol:
             f"{n} is {self._shared_settings.get(n, 'unset')} here, but {job_settings.get(n, 'unset')} in the job"
             for n in names
         ]
-        more = f" ({len(parts) - 3} more differences)" * (len(parts) > 3)
+        more = f" ({len(parts) - 3} more differences)" if len(parts) > 3 else ""
         return f"{'; '.join(parts[:3])}{more}. Give all sites the same model, strategy and options"
 
     def _explain_failure(self, job: Job, site: str) -> str:
@@ -449,7 +475,8 @@ class RoundProtocol:
 
     def _drop_slow(self, job: Job, arrived: set[str], since: float) -> bool:
         """Drop the members that have not `arrived` by the round's deadline, and return whether there are any."""
-        now, deadline = time.monotonic(), self.settings.deadline
+        now = time.monotonic()
+        deadline = self.settings.deadline
         is_late = deadline is not None and now - since > deadline + job.transfer_seconds
         slow = [member for member in job.members if member not in arrived]
         if not (slow and (is_late or now - self._progress_at > self._limit / 2)):
@@ -488,7 +515,8 @@ class RoundProtocol:
 
     def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
         if self._connections is None:
-            rank, size = job.members.index(self._site), len(job.members)
+            rank = job.members.index(self._site)
+            size = len(job.members)
             self._connections = Connections(
                 self.client, job, job.group, self.settings.site_rank, rank, size, self.address
             )
@@ -523,10 +551,13 @@ class RoundProtocol:
 
     def _receive(self, admitted: Job) -> Received | None:
         """Receive the training state from the oldest member, and return it. Return None if the transfer fails."""
-        began, connections = time.monotonic(), self._connect_pair(admitted, 1)
-        transfer, problem = self._start(connections, lambda link: receive_state(link, self.max_bytes)), ""
+        began = time.monotonic()
+        connections = self._connect_pair(admitted, 1)
+        transfer = self._start(connections, lambda link: receive_state(link, self.max_bytes))
+        problem = ""
         self.update_status(waits="")
-        self.is_outside, self.waiting_for = False, ""
+        self.is_outside = False
+        self.waiting_for = ""
         try:
             for job in self._follow():
                 if job.transfer != admitted.transfer:
@@ -540,7 +571,8 @@ class RoundProtocol:
             connections.close()
             self.client.is_busy = True
         if transfer.has_result and self._site in job.ready and job.position == admitted.position:
-            self._known, self._failed_receives = job, 0
+            self._known = job
+            self._failed_receives = 0
             steps, tensors = transfer.future.result()
             return Received(job, steps, tensors, time.monotonic() - began)
         self._failed_receives += bool(problem or transfer.failed_at) and admitted.members[0] in job.members
@@ -561,7 +593,8 @@ def _find_mismatches(headers: Tensor) -> dict[int, str]:
     """
     keys = [tuple(row) for row in headers[:, :2].tolist()]
     leading = headers[keys.index(max(keys))]  # the oldest of those who train on for longest
-    scale, reasons = _TOLERANCE * float(leading[3:].abs().max()), {}
+    scale = _TOLERANCE * float(leading[3:].abs().max())
+    reasons = {}
     for rank, row in enumerate(headers):
         if not torch.equal(row[:3], leading[:3]):
             reasons[rank] = "its training has ended" if row[1] < leading[1] else "it is at another step"

@@ -25,8 +25,13 @@ HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
 """Name of the environment variable that sets after how many seconds a silent site counts as failed."""
 
 _DEFAULT_HEARTBEAT_SECONDS = 10.0
-_PREFIX, _LOG, _NO_VALUE = "anabranch sites 1", "log", b"?"  # The number is the version of the protocol.
-_BEAT_SECONDS, _IDLE_SECONDS, _FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.1, 0.5, 0.001, 0.02
+_PREFIX = "anabranch sites 1"  # The number is the version of the protocol.
+_LOG = "log"
+_NO_VALUE = b"?"
+_BEAT_SECONDS = 0.1
+_IDLE_SECONDS = 0.5
+_FIRST_POLL_SECONDS = 0.001
+_LAST_POLL_SECONDS = 0.02
 _PROBE_SECONDS = 0.5  # between two tries of a port
 _REFUSED_SECONDS = 1.0  # of silence, after which a port counts that has always refused, as behind a firewall
 _REPOST_SECONDS = 2.0  # An event can be lost with a connection.
@@ -116,16 +121,24 @@ class StoreClient:
     def __init__(
         self, coordinator: Coordinator, process: str = "", shared_settings: tuple[str, str] | None = None
     ) -> None:
-        self.coordinator, self.timeout = coordinator, read_heartbeat_seconds()
+        self.coordinator = coordinator
+        self.timeout = read_heartbeat_seconds()
         self.job: Job | None = None
         self.heartbeats: dict[str, Heartbeat] = {}
         self.status: dict[str, Any] = {}
-        self.round_trip, self.is_busy = float("inf"), False
-        self._process, self._own_settings, self._job_settings = process, shared_settings, dict[str, str]()
-        self._changed, self._wake = threading.Condition(), threading.Event()
-        self._outbox, self._posted = SimpleQueue[bytes](), dict[bytes, float]()
+        self.round_trip = float("inf")
+        self.is_busy = False
+        self._process = process
+        self._own_settings = shared_settings
+        self._job_settings = dict[str, str]()
+        self._changed = threading.Condition()
+        self._wake = threading.Event()
+        self._outbox = SimpleQueue[bytes]()
+        self._posted = dict[bytes, float]()
         self._listener: socket.socket | None = None
-        self._answered_at, self._generation, self._closed = time.monotonic(), 0, threading.Event()
+        self._answered_at = time.monotonic()
+        self._generation = 0
+        self._closed = threading.Event()
         self._threads: list[threading.Thread] = []
         self._start(self._supervise)
 
@@ -158,7 +171,8 @@ class StoreClient:
 
         An event can be lost with a connection, so callers post it again until the job shows its effect.
         """
-        now, key = time.monotonic(), encode({name: x for name, x in event.items() if name not in _INCIDENTAL})
+        now = time.monotonic()
+        key = encode({name: x for name, x in event.items() if name not in _INCIDENTAL})
         with self._changed:
             self._posted = {line: at for line, at in self._posted.items() if now - at < _REPOST_SECONDS}
             if key not in self._posted:
@@ -204,7 +218,10 @@ class StoreClient:
     def _supervise(self) -> None:
         while not self._closed.is_set():
             self._generation += 1
-            for loop in (self._read_log, self._read_heartbeats, *[self._write] * bool(self._process)):
+            loops = [self._read_log, self._read_heartbeats]
+            if self._process:
+                loops.append(self._write)
+            for loop in loops:
                 self._start(self._keep_connected, loop, self._generation)
             began = time.monotonic()
             while not self._closed.wait(_IDLE_SECONDS):
@@ -225,10 +242,12 @@ class StoreClient:
         """Keep writing heartbeats and queued events to `store`. A `TCPStore` does not answer, so this never waits."""
         if self._own_settings:
             store.set(f"terms {self._own_settings[0]}", self._own_settings[1])
-        beat_at, status = 0.0, None
+        beat_at = 0.0
+        status = None
         while is_current():
             if (now := time.monotonic()) - beat_at >= _BEAT_SECONDS or status is not self.status:
-                beat_at, status = now, self.status
+                beat_at = now
+                status = self.status
                 store.set(f"pulse {self._process}", json.dumps(status | {"time": now}))
             if self.job is not None and self._process not in self.job.roster:
                 self.post({"kind": "hello", "process": self._process})
@@ -237,19 +256,24 @@ class StoreClient:
                 self._wake.set()
 
     def _read_log(self, store: Store, is_current: Callable[[], bool]) -> None:
-        log, job, pause = None, Job(), _FIRST_POLL_SECONDS
+        log = None
+        job = Job()
+        pause = _FIRST_POLL_SECONDS
         while True:
             self._wake.clear()
             # `compare_set` returns the value in one round trip, where `get` takes two and blocks if there is none.
             is_long = log is not None and log.count(b"\n") > _MAX_LINES
-            began, expected = time.monotonic(), log if log and is_long else _NO_VALUE
+            began = time.monotonic()
+            expected = log if log and is_long else _NO_VALUE
             answer = store.compare_set(_LOG, cast(str, expected), cast(str, job.to_log() if is_long else _NO_VALUE))
             if not is_current():
                 return
             self._answered_at = time.monotonic()
             self.round_trip = min(self.round_trip, self._answered_at - began)
             if answer != log:
-                log, job, pause = answer, Job.from_log(answer), _FIRST_POLL_SECONDS
+                log = answer
+                job = Job.from_log(answer)
+                pause = _FIRST_POLL_SECONDS
                 with self._changed:
                     self.job = job
                     self._changed.notify_all()
@@ -257,7 +281,8 @@ class StoreClient:
             pause = _FIRST_POLL_SECONDS if is_woken else min(1.5 * pause, _LAST_POLL_SECONDS)
 
     def _read_heartbeats(self, store: Store, is_current: Callable[[], bool]) -> None:
-        present, read_at = set[str](), time.monotonic()
+        present = set[str]()
+        read_at = time.monotonic()
         while is_current() and not self._closed.wait(_BEAT_SECONDS):
             if (job := self.job) is None:
                 continue
@@ -276,7 +301,8 @@ class StoreClient:
                 dict(zip(names, store.multi_get([f"pulse {each}" for each in names]), strict=True)) if names else {}
             )
             # A pause of this process or of the store says nothing about the others.
-            elapsed, read_at = min(time.monotonic() - read_at, 0.5 + 3 * self.round_trip), time.monotonic()
+            elapsed = min(time.monotonic() - read_at, 0.5 + 3 * self.round_trip)
+            read_at = time.monotonic()
             self.heartbeats = {each: self._update_heartbeat(each, values.get(each), elapsed) for each in watched}
             self._watch_ports()
             for process in job.roster if self._process else ():
@@ -291,7 +317,9 @@ class StoreClient:
         if status == heartbeat.status:
             heartbeat.silence += elapsed
         else:
-            heartbeat.status, heartbeat.beats, heartbeat.silence = status, heartbeat.beats + 1, 0.0
+            heartbeat.status = status
+            heartbeat.beats = heartbeat.beats + 1
+            heartbeat.silence = 0.0
         return heartbeat
 
     def _watch_ports(self) -> None:

@@ -26,7 +26,7 @@ def _describe_imputed(column: Column) -> str:
 
 
 def _count(column: Column) -> str:
-    text = f"{sum(map(bool, column.categories))} categories{' and missing' * ('' in column.categories)}"
+    text = f"{sum(map(bool, column.categories))} categories{' and missing' if '' in column.categories else ''}"
     return f"{text}, pooled into {column.width}" if column.slots else text
 
 
@@ -35,7 +35,7 @@ def describe_scaling(encoding: Encoding, scale: Scale) -> str:
     numbers = [column.number for column in encoding if column.number and not column.date]
     if not numbers:
         return "no numbers to scale"
-    kind = "numeric " * (len(numbers) < len(encoding))  # One-hot and date features are not scaled in this way.
+    kind = "numeric " if len(numbers) < len(encoding) else ""  # One-hot and date features are not scaled in this way.
     values = f"{kind}values {min(number.low for number in numbers):.4g} to {max(number.high for number in numbers):.4g}"
     if all((number.center, number.spread) == (0, 1) for number in numbers):
         return f"{values}, not scaled"

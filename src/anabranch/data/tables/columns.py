@@ -120,7 +120,12 @@ class Column:
         if self.categories:
             return [max(self.slots) + 1 if self.slots else len(self.categories)]
         date = self.date or Calendar()
-        return [1] * (1 + date.continuous) + [len(date.weekdays)] * bool(date.weekdays) + [1] * self.indicator
+        widths = [1] * (1 + date.continuous)
+        if date.weekdays:
+            widths.append(len(date.weekdays))
+        if self.indicator:
+            widths.append(1)
+        return widths
 
     @property
     def units(self) -> list[Unit]:
@@ -131,7 +136,8 @@ class Column:
         units: list[Unit] = ["binary" if self.number and self.number.is_binary else "continuous"]
         units += ["continuous"] * date.continuous
         units += ["category"] * len(date.weekdays)
-        units += ["binary"] * self.indicator
+        if self.indicator:
+            units.append("binary")
         return units
 
     @property

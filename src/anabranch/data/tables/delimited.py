@@ -413,7 +413,7 @@ class _TableParser:
                         raise DataError(f"{self._path} has an unmatched quote in line {line}. Add the closing quote.")
                     other_rows_have = "the header has" if layout.names and index == 0 else "other rows have"
                     raise DataError(
-                        f"Line {line} of {self._path} has {len(cells)} cell{'s' * (len(cells) > 1)}, but "
+                        f"Line {line} of {self._path} has {len(cells)} cell{'s' if len(cells) > 1 else ''}, but "
                         f"{other_rows_have} {layout.width}. Correct that line."
                     )
                 if row is not None:

@@ -98,14 +98,12 @@ def find_header(
         return begin, None if title else header_index, ()
     if header or begin + 1 >= len(rows):
         return (begin + 1, begin, ()) if header == "yes" and rows[begin:] else (begin, None, ())
-    first = (
-        f"the first row ({', '.join(rows[begin][:_MAX_SHOWN_CELLS])}{', …' * (len(rows[begin]) > _MAX_SHOWN_CELLS)}) "
-        "is treated as"
-    )
+    more = ", …" if len(rows[begin]) > _MAX_SHOWN_CELLS else ""
+    first = f"the first row ({', '.join(rows[begin][:_MAX_SHOWN_CELLS])}{more}) is treated as"
     signs = _count_header_signs(sampled[begin], columns)
     if signs > 1 or is_range_header(rows[begin], rows[begin + 1]):
         return begin + 1, begin, (f"{first} the header. If it is data, use {flag('header', 'no')}",)
-    return begin, None, (f"{first} data. If it is the header, use {flag('header', 'yes')}",) * signs
+    return begin, None, (f"{first} data. If it is the header, use {flag('header', 'yes')}",) if signs else ()
 
 
 def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool) -> bool:

@@ -189,7 +189,8 @@ class _Dates(nn.Module):
             wave_column += [position] * len(harmonics)
             self.outputs += [(index, f"wave {k}") for k in range(len(harmonics))]
         self._has_days = any(date.monthly for date in dates)
-        self.outputs += [(index, "day") for index in columns] * self._has_days
+        if self._has_days:
+            self.outputs += [(index, "day") for index in columns]
         _register(self, torch.float64, lowest=[0.0 if date.unit_interval else -1.0 for date in dates])
         slots = [date.weekdays.index(day) if day in date.weekdays else -1 for date in dates for day in range(7)]
         _register(self, torch.int64, index=list(columns), wave_column=wave_column, first=range(0, len(slots), 7))

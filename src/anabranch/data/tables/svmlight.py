@@ -90,8 +90,10 @@ def _describe_parse_error(path: Path, reason: str) -> str:
         for number, line in enumerate(file, 1):
             if not _LINE.fullmatch(line):
                 shown = line.strip().decode("latin-1")
+                if len(shown) > 40:
+                    shown = f"{shown[:40]}..."
                 return (
-                    f"Line {number} of {path} is '{shown[:40]}{'...' * (len(shown) > 40)}', but the expected format is "
+                    f"Line {number} of {path} is '{shown}', but the expected format is "
                     "LABEL INDEX:VALUE INDEX:VALUE and so on. Correct that line."
                 )
     return f"{path} is corrupt ({reason.rstrip('.')}). Save it again."

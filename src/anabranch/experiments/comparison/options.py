@@ -143,7 +143,7 @@ def check_options(options: CompareArguments) -> None:
             raise UsageError(
                 "--cluster and --tasks-per-node apply only to simulation. Remove them, or remove --backend mpi."
             )
-        for name in (*options.cluster_changes, *["sites"] * (options.sites is not None)):
+        for name in (*options.cluster_changes, *(["sites"] if options.sites is not None else [])):
             raise UsageError(f"{flag(name)} applies only to simulation. Remove it, or remove --backend mpi.")
         find_mpirun()
 

@@ -66,9 +66,9 @@ def make_progress_table(
         return [extract_learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
 
     def mean(curves: list[LearningCurve]) -> str:
-        return _format_mean(
-            [measure.to_display_value(run.final) for run in curves], measure.template
-        ) + UNRELIABLE_MARK * any(run.is_unreliable for run in curves)
+        return _format_mean([measure.to_display_value(run.final) for run in curves], measure.template) + (
+            UNRELIABLE_MARK if any(run.is_unreliable for run in curves) else ""
+        )
 
     rows = []
     for candidate in candidates:
@@ -121,7 +121,7 @@ def _format_errors(errors: Sequence[float], result: Result) -> str:
     if math.inf in errors:
         return "diverged"
     values = [result.measure.to_display_value(error) for error in errors]
-    return _format_values(values, result.measure.template) + UNRELIABLE_MARK * result.is_unreliable
+    return _format_values(values, result.measure.template) + (UNRELIABLE_MARK if result.is_unreliable else "")
 
 
 def _format_values(values: Sequence[float], template: str) -> str:
@@ -193,5 +193,5 @@ def _format_trial(trials: Trials, rate: float, measure: Measure) -> str:
     error = trials.errors.get(rate)
     if error is None:
         return ""
-    marks = UNRELIABLE_MARK * (rate in trials.unreliable_rates) + "*" * (rate == trials.rate)
+    marks = (UNRELIABLE_MARK if rate in trials.unreliable_rates else "") + ("*" if rate == trials.rate else "")
     return "diverged" if math.isinf(error) else measure.template.format(measure.to_display_value(error)) + marks

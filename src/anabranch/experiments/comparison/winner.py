@@ -70,7 +70,7 @@ def _describe_optimizer(run: ResolvedRun) -> str:
     if rule.name == "sgd" and not has_function:
         has_early = rule.early_epochs and rule.early_momentum != rule.momentum
         early = f" ({rule.early_momentum:g} until epoch {rule.early_epochs})" if has_early else ""
-        parts.append(f"{'Nesterov ' * rule.nesterov}momentum {rule.momentum:g}{early}")
+        parts.append(f"{'Nesterov ' if rule.nesterov else ''}momentum {rule.momentum:g}{early}")
     if rule.name in DECAYING and not has_function:
         parts.append(f"weight decay {rule.weight_decay:g}")
     if rule.beta_2 != BETA_2 and not has_function:

@@ -90,7 +90,7 @@ def _describe_conditions(study: Study) -> list[str]:
     if baseline.options:
         lines.append(
             f"One process accumulates {baseline.options[-1]} minibatches per update, so that it takes as many steps as "
-            f"each worker. They are {'not ' * study.terms.is_legacy}the minibatches that the workers draw."
+            f"each worker. They are {'not ' if study.terms.is_legacy else ''}the minibatches that the workers draw."
         )
     if "optimizer" in study.terms.objects:
         lines.append("Learning rates are those of the first parameter group. All groups are scaled by the same factor.")
@@ -110,7 +110,7 @@ def make_comparison_notes(study: Study) -> list[str]:
     clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
     budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
     if _find_unequal_examples(study):
-        budget = f"for {terms.length}{', or longer with client sampling' * bool(terms.lengths)}"
+        budget = f"for {terms.length}{', or longer with client sampling' if terms.lengths else ''}"
     held_out = "" if "validation" in terms.objects else f" of {100 * terms.validation:g}% of the training examples"
     lines = [
         f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and shards.",

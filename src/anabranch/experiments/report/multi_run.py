@@ -150,7 +150,7 @@ def build_results_section(runs: Sequence[Run]) -> Section:
     charts, scores = [], find_scores(runs)
     if scores.values:
         series = [Series(scores.title, [*scores.values], [*scores.values.values()], neutral=True)]
-        axes = Axis("run"), Axis(scores.title + " (%)" * scores.is_percent, from_zero=True)
+        axes = Axis("run"), Axis(scores.title + (" (%)" if scores.is_percent else ""), from_zero=True)
         charts.append(build_bar_chart("test-errors", f"{scores.title.capitalize()} per run", "", series, *axes))
     text = (f"The scores are not ranked, because the runs use {scores.mismatch}.",) if scores.mismatch else ()
     return Section("results", "Results", text, (*charts, build_results_table(runs)))

@@ -87,11 +87,18 @@ class UserLoop(Objective):
         *,
         in_place: bool = False,
     ) -> None:
-        self._flat, self._optimizer, self._sparse, self._sync_status = flat, optimizer, sparse, sync_status
-        self.gradients, self.in_place = FlatGradients(flat), in_place
+        self._flat = flat
+        self._optimizer = optimizer
+        self._sparse = sparse
+        self._sync_status = sync_status
+        self.gradients = FlatGradients(flat)
+        self.in_place = in_place
         self.used = [False] * len(flat.parameters)
         self.average: Callable[[Tensor], None] | None = None
-        self.overflow = self.updating = self.replaced = self.finishing = False
+        self.overflow = False
+        self.updating = False
+        self.replaced = False
+        self.finishing = False
 
     @property
     def weights(self) -> Tensor:
@@ -168,7 +175,8 @@ class UserLoop(Objective):
             parameter.grad = torch.empty_like(parameter).copy_(values)
 
     def _update(self, *, replaced: bool) -> None:
-        self.updating, self.replaced = True, replaced
+        self.updating = True
+        self.replaced = replaced
         _wait_for_loop()
         self.updating = False
 
@@ -205,7 +213,8 @@ class UserLoopTask(Task):
         shard = SimpleNamespace(seed=0) if examples is None else _SizedShard(examples)
         super().__init__(loop, cast(Shard, shard), FixedEpochs(sys.maxsize), restored=restored)
         self.eval_every = 1  # the loop may evaluate after any step
-        self._loop, self._length = loop, steps_per_epoch or sys.maxsize
+        self._loop = loop
+        self._length = steps_per_epoch or sys.maxsize
 
     @property
     def epoch(self) -> int:
@@ -219,7 +228,8 @@ class UserLoopTask(Task):
 
     def close(self) -> None:
         """Drop the strategy's callbacks, whose reference cycles would keep its tensors until a garbage collection."""
-        self._get_evaluation_weights, self._settle = None, lambda: None
+        self._get_evaluation_weights = None
+        self._settle = lambda: None
 
     def state(self, *, settle: bool = True) -> TaskState:
         """Return the strategy's state, with the same names and shapes at every step."""
@@ -288,18 +298,22 @@ class CheckedCommunicator:
     """
 
     def __init__(self, comm: Communicator, exchanges: Sequence[str], check: Callable[[], object]) -> None:
-        self._comm, self._exchanges, self._check = comm, exchanges, check
+        self._comm = comm
+        self._exchanges = exchanges
+        self._check = check
         self.equal: Tensor | None = None
 
     def broadcast(self, x: Tensor, root: int) -> None:
         """Overwrite `x` with that of rank `root`."""
-        is_equal, self.equal = x is self.equal, None
+        is_equal = x is self.equal
+        self.equal = None
         if not is_equal:
             self._comm.broadcast(x, root)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks in place."""
-        is_equal, self.equal = x is self.equal, None
+        is_equal = x is self.equal
+        self.equal = None
         if not (is_equal and op == "mean"):
             self._check()
             self._comm.allreduce(x, op)

@@ -40,14 +40,20 @@ class EarlyMean:
         # Ranks may start their buckets before or after they exchange flags, so the two need separate communicators.
         own_comm = comm.split(0)
         assert own_comm is not None
-        self._parameters, self._guard, self._copy = flat.parameters, guard, torch.empty_like(flat.weights)
+        self._parameters = flat.parameters
+        self._guard = guard
+        self._copy = torch.empty_like(flat.weights)
         self._mean = make_overlapped_mean(own_comm, self._copy)
         self._parts = split_into_views(self._copy, flat.parameters)
         self._spans = [slice(*ends) for ends in pairwise(accumulate((x.numel() for x in self._parts), initial=0))]
-        self._passes, self._expected = [0] * len(self._parts), [0] * len(self._parts)  # backward passes in a step
+        self._passes = [0] * len(self._parts)  # backward passes in a step
+        self._expected = [0] * len(self._parts)
         self._checksums: dict[int, Tensor] = {}  # of the copies that have been sent early in this step
         self._unsent = set(range(len(self._parts)))
-        self._is_in_flight, self._pause, self._skipped, self._right_guesses = False, 0, 0, 0
+        self._is_in_flight = False
+        self._pause = 0
+        self._skipped = 0
+        self._right_guesses = 0
         self.scaler: Any = None
 
     @contextmanager
@@ -70,7 +76,9 @@ class EarlyMean:
             self._send_rest()  # They travel while this rank checks the others.
             is_stale = is_stale or self._has_changed()
         if is_step:
-            self._expected, self._passes, self._skipped = self._passes, [0] * len(self._parts), self._skipped + 1
+            self._expected = self._passes
+            self._passes = [0] * len(self._parts)
+            self._skipped = self._skipped + 1
         return bool(self._checksums), is_stale
 
     def resolve(self, *, any_sent: bool, is_valid: bool) -> None:
@@ -78,13 +86,16 @@ class EarlyMean:
         if not any_sent:
             return
         self._send_rest()
-        self._checksums, self._unsent, self._is_in_flight = {}, set(range(len(self._parts))), is_valid
+        self._checksums = {}
+        self._unsent = set(range(len(self._parts)))
+        self._is_in_flight = is_valid
         if is_valid:
             self._right_guesses += 1
             return
         self._mean.finish()
         self._pause = 2 * self._pause if self._pause and self._right_guesses < _PAUSE else _PAUSE
-        self._skipped = self._right_guesses = 0
+        self._skipped = 0
+        self._right_guesses = 0
 
     def average(self, gradient: Tensor) -> None:
         """Replace the flat `gradient` [P] by its mean over the ranks. Collective."""
@@ -110,7 +121,8 @@ class EarlyMean:
             self._send(index, is_early=False)
 
     def _send(self, index: int, *, is_early: bool) -> None:
-        span, part = self._spans[index], self._parts[index]
+        span = self._spans[index]
+        part = self._parts[index]
         copy_gradient(self._parameters[index], part)
         if is_early and self.scaler is not None:
             part.mul_(get_inverse_scale(self.scaler))
@@ -125,7 +137,8 @@ class EarlyMean:
         return not torch.equal(torch.stack(current), torch.stack([*self._checksums.values()]))
 
     def _read_gradient(self, index: int) -> Tensor:
-        part, gradient = self._parts[index], self._parameters[index].grad
+        part = self._parts[index]
+        gradient = self._parameters[index].grad
         return torch.zeros_like(part) if gradient is None else gradient.to_dense().to(part.dtype)
 
 

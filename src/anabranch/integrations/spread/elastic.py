@@ -43,7 +43,9 @@ class _SiteProcesses:
 
     def share_text(self, text: str) -> str:
         """Return the `text` of the site's first process, on all of its processes. It may have up to 256 bytes."""
-        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu") * (self.rank == 0)
+        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu")
+        if self.rank != 0:
+            codes.zero_()
         self.reduce(codes, "sum")
         return bytes(codes.tolist()).decode().strip()
 
@@ -99,7 +101,8 @@ class ElasticOptions:
             raise UsageError("With store, a site consists of the ranks that shard the module. Remove process_group.")
         processes = _connect_site(shards, self.process_group or _find_ddp_group(module), undo)
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
-        name, token = processes.share_text(self.site or default_name), processes.share_text(make_token())
+        name = processes.share_text(self.site or default_name)
+        token = processes.share_text(make_token())
         membership = self._open(
             module, strategy, processes, undo, SiteSettings(coordinator, f"{name}#{token}", {}), token
         )
@@ -129,7 +132,8 @@ class ElasticOptions:
         is_inside_site = ddp is not None and len({*dist.get_process_group_ranks(ddp)} & {*ranks}) == 1
         processes = _connect_site(shards, ddp if is_inside_site else None, undo)
         token = processes.share_text(broadcast_text(comm, make_token()))
-        initial_sites, rank = [f"{number}#{token}" for number in range(comm.size)], comm.rank
+        initial_sites = [f"{number}#{token}" for number in range(comm.size)]
+        rank = comm.rank
         address = run_rendezvous(self.process_group).address
         launch.close()
         coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))

@@ -32,7 +32,8 @@ class FlatGradients:
     """
 
     def __init__(self, flat: FlatParameters) -> None:
-        self._parameters, self._weights = flat.parameters, flat.weights
+        self._parameters = flat.parameters
+        self._weights = flat.weights
         self.release()
 
     @contextmanager

@@ -59,7 +59,8 @@ DTensors of a sharded module. The state of any other module still has format 3.
 """
 _UNSHARDED_FORMAT = 3
 
-_HEADER, _MODULE = "header", "module."
+_HEADER = "header"
+_MODULE = "module."
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
 
 
@@ -161,10 +162,8 @@ def spread(
         if store is not None and join is not None:
             raise UsageError("join and store are two names of one argument. Remove one of them.")
         store = join if store is None else store
-        resolved_strategy, optimizers = (
-            resolve_strategy(strategy, options, steps_per_epoch),
-            unwrap_optimizers(optimizer),
-        )
+        resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
+        optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy)
         if store is not None:
             check_optimizers(optimizers, resolved_strategy)
@@ -175,7 +174,8 @@ def spread(
         if store is None:
             check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
-            shards, sites = _open_shard_group(module, undo), None
+            shards = _open_shard_group(module, undo)
+            sites = None
             elastic = None
             if survive or any(option is not None for option in (store, site, min_replicas, deadline)):
                 from anabranch.integrations.spread.elastic import ElasticOptions
@@ -278,18 +278,23 @@ class Spread:
         site: "ShardGroup | None" = None,
         sites: "ElasticGroup | None" = None,
     ) -> None:
-        self.comm, self.strategy, self._elastic_group = comm, strategy, sites
-        self._shard_group, self._fsdp_modules = site, find_fsdp_modules(module)
+        self.comm = comm
+        self.strategy = strategy
+        self._elastic_group = sites
+        self._shard_group = site
+        self._fsdp_modules = find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
         self._has_reported_edit = False
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
-        self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
+        self._name = catalogue.name_of(strategy) or type(strategy).__name__
+        self._finished = False
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
-        self._setup = setup = Setup(
+        setup = Setup(
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
+        self._setup = setup
         with torch.no_grad():
             # Sites agree on one sequence of rounds, so there all optimizers share a runner.
             groups = group_parameters(module, setup.optimizers[:1] if sites else setup.optimizers)
@@ -381,7 +386,8 @@ class Spread:
         """
         if self._finished:
             return
-        setup, is_first_of_several = self._setup, self.rank == 0 and self.size > 1
+        setup = self._setup
+        is_first_of_several = self.rank == 0 and self.size > 1
         with self._guard(), self._undo:
             self._restore_local()
             loaded = [runner.finish() for runner in self._runners]

@@ -252,7 +252,8 @@ class Runner:
     # The hooks.
 
     def _on_scaler_step(self, step: ScalerStep) -> None:
-        prepared, self._scaler_prepared = self._scaler_prepared, False
+        prepared = self._scaler_prepared
+        self._scaler_prepared = False
         if prepared:
             return
         with self._setup.guard():
@@ -269,7 +270,8 @@ class Runner:
                 self._count_step(step.optimizer)
 
     def _on_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        prepared, self._prepared = self._prepared, False
+        prepared = self._prepared
+        self._prepared = False
         if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
             return None
         if is_creating_state(optimizer):

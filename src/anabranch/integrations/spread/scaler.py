@@ -54,7 +54,8 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
 
 class _HookedFlag:
     def __init__(self, hooks: Sequence[Callable[[ScalerStep], None]], *, value: bool) -> None:
-        self.hooks, self._value = hooks, value
+        self.hooks = hooks
+        self._value = value
 
     def __bool__(self) -> bool:
         caller = sys._getframe(1)

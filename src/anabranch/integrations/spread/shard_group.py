@@ -24,7 +24,8 @@ from anabranch.models.state import FROZEN, UNTRAINED
 from anabranch.strategies.sync.fragments import Block
 from anabranch.utils.torch_compat import is_dtensor, to_local
 
-_PIECES, _MIN_PIECE_BYTES = 8, 2**20
+_PIECES = 8
+_MIN_PIECE_BYTES = 2**20
 _EXAMPLE = 'process_group=mesh.get_group("site")'
 
 
@@ -126,7 +127,9 @@ class _ShardCommunicator:
     """A communicator between the sites, with the optional features that tell a strategy about the other shards."""
 
     def __init__(self, comm: Communicator, shard_group: ShardGroup, parameters: Mapping[str, Tensor]) -> None:
-        self._comm, self._shard_group, self._parameters = comm, shard_group, parameters
+        self._comm = comm
+        self._shard_group = shard_group
+        self._parameters = parameters
         self._counts = {name: _count_shards(p) for name, p in parameters.items()}
 
     def __getattr__(self, name: str) -> Any:

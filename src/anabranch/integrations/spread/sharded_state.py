@@ -26,7 +26,8 @@ from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.runtime.task import get_roles
 from anabranch.utils.torch_compat import is_dtensor, to_local
 
-_TABLE, _ROWS = "shards", 256  # the shape must not depend on the number of shards
+_TABLE = "shards"
+_ROWS = 256  # The table's shape must not depend on the number of shards.
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch.compile and activation checkpointing
 _OUTER_MOMENTUM = re.compile(r"optimizer\.\d+\.momentum_buffer")
 _FRAGMENT_NUMBER = re.compile(r"\.\d+")
@@ -37,7 +38,10 @@ class ShardedState:
     """A converter for the state of `runner` between flat tensors and DTensors on the ranks of `shard_group`."""
 
     def __init__(self, shard_group: ShardGroup, runner: Runner) -> None:
-        self._runner, self._flat, self._mesh, self._built_in = runner, runner.flat, shard_group.mesh, runner.built_in
+        self._runner = runner
+        self._flat = runner.flat
+        self._mesh = shard_group.mesh
+        self._built_in = runner.built_in
         names = {id(p): _WRAPPERS.sub("", name) for name, p in shard_group.module.named_parameters()}
         self._names = [names[id(p)] for p in self._flat.parameters]
         ranks = self._mesh.mesh.flatten().tolist()
@@ -47,7 +51,8 @@ class ShardedState:
         """Return the sharded form of the runner's `state`, which is emptied to save memory."""
         table = self._make_table()
         to_local(table)[:, 1:] = state.pop(EDITS)
-        result, parameters = {_TABLE: table}, self._flat.parameters
+        result = {_TABLE: table}
+        parameters = self._flat.parameters
         for name, parameter in self._find_optimizer_state().items():
             result[name] = distribute_like(parameter, state.pop(name))
         for name, members in self._group_flat_tensors(state).items():
@@ -82,7 +87,8 @@ class ShardedState:
         return distribute_tensor(table, self._mesh, [Shard(0)] * self._mesh.ndim, src_data_rank=None)
 
     def _take_own_rows(self, sharded: Mapping[str, Tensor]) -> Tensor:
-        expected, saved = self._make_table(), sharded.get(_TABLE)
+        expected = self._make_table()
+        saved = sharded.get(_TABLE)
         if saved is not None and torch.equal(to_local(saved)[:, 0].cpu(), to_local(expected)[:, 0].cpu()):
             # In a very large site, several ranks have no rows.
             mesh = getattr(saved, "device_mesh", self._mesh) if is_dtensor(saved) else self._mesh

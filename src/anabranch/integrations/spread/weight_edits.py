@@ -29,7 +29,8 @@ class WeightEditDetector:
     """
 
     def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
-        self._flat, device = flat, flat.parameters[0].device
+        self._flat = flat
+        device = flat.parameters[0].device
         starts = accumulate((part.numel() for part in flat.parts), initial=0)
         samples = [
             (start + offset, id(p) in optimized)
@@ -86,7 +87,8 @@ class WeightEditDetector:
 
     def clear(self) -> None:
         """Forget any detected weight edit or `load_state_dict` call."""
-        self.announced = self.loaded = False
+        self.announced = False
+        self.loaded = False
 
     def state(self) -> Tensor:
         """Return a tensor for checkpoints that holds any detected weight edit and the detection threshold."""
@@ -98,7 +100,8 @@ class WeightEditDetector:
         The current weights become the baseline for detecting changes.
         """
         announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
-        self.announced, self.loaded = bool(announced), bool(loaded)
+        self.announced = bool(announced)
+        self.loaded = bool(loaded)
         self._threshold = self._sample.real.new_tensor(threshold)
         self.record_baseline()
 
@@ -115,7 +118,8 @@ class WeightEditDetector:
         shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
         if (addresses := [x.data_ptr() for x in shards]) != self._addresses:
             pairs = [(x.detach(), _select_samples(x)) for x in shards]
-            self._addresses, self._views = addresses, [x.as_strided((len(at),), (at.step,)) for x, at in pairs]
+            self._addresses = addresses
+            self._views = [x.as_strided((len(at),), (at.step,)) for x, at in pairs]
         return torch.cat(self._views).to(self._flat.weights.dtype)
 
 

@@ -56,7 +56,8 @@ class BufferBroadcast:
             for name, owner in module.named_modules()
             if get_buffer_table(owner) and type(owner).__module__ != nn.BatchNorm1d.__module__
         ]
-        self._has_hidden_writes, self._equal_after = False, 0  # the last step after which the values were compared
+        self._has_hidden_writes = False
+        self._equal_after = 0  # the last step after which the values were compared
         self._record()
 
     def has_changes(self, step: int, *, compares_values: bool) -> bool:
@@ -131,7 +132,8 @@ def has_newly_loaded_state(optimizer: Optimizer) -> bool:
     The load may precede `spread`, so no hook can see it. But it leaves two traces: `optimizer.state` is a new object,
     and each parameter group lists "params" after the hyperparameters, as `state_dict` does.
     """
-    is_known, _KNOWN_STATES[optimizer] = _KNOWN_STATES.get(optimizer) is optimizer.state, optimizer.state
+    is_known = _KNOWN_STATES.get(optimizer) is optimizer.state
+    _KNOWN_STATES[optimizer] = optimizer.state
     keys = [key for key in optimizer.param_groups[0] if key == "params" or key in optimizer.defaults]
     # Accelerate reloads the state of a new optimizer, and Adagrad has a state before its first step.
     states = (state for state in optimizer.state.values() if isinstance(state, dict) and state)
@@ -186,7 +188,9 @@ class NoSyncHook:
     def __init__(
         self, module: nn.Module, undo: ExitStack, buffers: BufferBroadcast | None = None, ranks: Collection[int] = ()
     ) -> None:
-        self._undo, self._buffers, self._ranks = undo, buffers, set(ranks)
+        self._undo = undo
+        self._buffers = buffers
+        self._ranks = set(ranks)
         self._disabled: WeakSet[nn.Module] = WeakSet()
         self._inside_site: WeakSet[nn.Module] = WeakSet()
         for part in module.modules():
@@ -254,7 +258,8 @@ class NoSyncHook:
             self._disabled.add(wrapper)
             self._undo.enter_context(wrapper.no_sync())
         # The next forward pass would otherwise overwrite the buffers that each rank has restored.
-        wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
+        wrapper.require_backward_grad_sync = False
+        wrapper.require_forward_param_sync = False
 
 
 class LoadHook:

@@ -291,7 +291,10 @@ def build_default_layers(shape: Shape, outputs: int) -> tuple[Layer, ...]:
     side, layers = min(shape[1:]), list[Layer]()
     while side >= _MIN_SIDE or not layers:
         size = min(5 if side >= 2 * _MIN_SIDE else 3, side)
-        layers += [Convolution(min(32 << len(layers) // 2, 128), size), *[Pool("max", 2, 2)] * (side >= _MIN_SIDE)]
+        layers += [
+            Convolution(min(32 << len(layers) // 2, 128), size),
+            *([Pool("max", 2, 2)] if side >= _MIN_SIDE else []),
+        ]
         side = -(-(side - size + 1) // 2)
     return (*layers, FullyConnected(_DEFAULT_HIDDEN_UNITS), Dropout(0.5), FullyConnected(outputs))
 

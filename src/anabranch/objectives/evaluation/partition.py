@@ -329,7 +329,7 @@ def score_examples(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) 
     """Return the log-likelihood of each example, and warn if inputs were binarized or if log Z is unreliable."""
     log_z = log_z or compute_top_log_partition(dbn, examples)
     values, binarized = log_likelihoods(dbn, examples, log_z.value)
-    for message in [_BINARIZED_NOTICE] * binarized + [str(log_z)] * bool(log_z.doubt):
+    for message in ([_BINARIZED_NOTICE] if binarized else []) + ([str(log_z)] if log_z.doubt else []):
         notice(message)
     return values
 

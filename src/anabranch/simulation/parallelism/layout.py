@@ -141,4 +141,4 @@ class WorkerLayout:
             parts.append(f"{self.recomputation} recomputation")
         if self.loss_chunks > 1:
             parts.append(f"loss in {self.loss_chunks} chunks")
-        return ", ".join([*parts, self.dtype + "-mixed" * (self.weight_bytes > self.value_bytes)])
+        return ", ".join([*parts, self.dtype + ("-mixed" if self.weight_bytes > self.value_bytes else "")])

@@ -231,7 +231,7 @@ def list_strategy_options() -> dict[str, tuple[Any, ...]]:
         hints, defaults = get_type_hints(entry.kind), entry.defaults
         for name, field in entry.takes.items():
             is_plain_switch = hints[field] is bool and not defaults[field]
-            accepted = (*members.get(name, ()), *split_type(hints[field]), *[None] * (not is_plain_switch))
+            accepted = (*members.get(name, ()), *split_type(hints[field]), *([None] if not is_plain_switch else []))
             members[name] = tuple(dict.fromkeys(accepted))
     del members["hosting"]
     return members | SERVER_OPTIONS
@@ -284,7 +284,7 @@ def _read_words(words: Sequence[str], fields: Mapping[str, CustomField]) -> tupl
         if not _FLAG.match(first):
             raise UsageError(f"Unexpected argument '{first}'. Write options as in 'diloco --every 4'.")
         typed, equals, attached = first.partition("=")
-        spelled, texts = typed.removeprefix("--").replace("-", "_"), [attached] * bool(equals) + following
+        spelled, texts = typed.removeprefix("--").replace("-", "_"), ([attached] if equals else []) + following
         name = _find_option(spelled, fields) or _find_option(spelled.removeprefix("no_"), fields)
         is_negated = _find_option(spelled, fields) is None
         is_switch = name is not None and set(fields[name].members) - {None} == {bool}

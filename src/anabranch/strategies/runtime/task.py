@@ -119,16 +119,24 @@ class Task:
         norm_mode: NormMode = "clipped",
     ) -> None:
         self._by_steps = stopping.with_epoch_length(shard.steps) if isinstance(stopping, BySteps) else None
-        self.objective, self.shard, self.name = objective, shard, name
+        self.objective = objective
+        self.shard = shard
+        self.name = name
         self.stopping: Stopping = self._by_steps or stopping
-        self.eval_every, self.is_mid_epoch = self._by_steps.eval_every if self._by_steps else None, False
-        self._seed, self._monitor = seed, monitor or NullJournal()
+        self.eval_every = self._by_steps.eval_every if self._by_steps else None
+        self.is_mid_epoch = False
+        self._seed = seed
+        self._monitor = monitor or NullJournal()
         # Polling and failover are optional: a monitor that only follows the protocol has neither.
         self._journal = monitor if isinstance(monitor, NullJournal) else NullJournal()
-        self._measure, self._finish, self._quantity = measure, finish, quantity
+        self._measure = measure
+        self._finish = finish
+        self._quantity = quantity
         self._watch = watch
-        self._make_optimizer, self._ignores_optimizer = make_optimizer, make_optimizer is not None
-        self._norm_mode, self._step_norm = norm_mode, cast(Tensor | None, None)
+        self._make_optimizer = make_optimizer
+        self._ignores_optimizer = make_optimizer is not None
+        self._norm_mode = norm_mode
+        self._step_norm = cast(Tensor | None, None)
         self._inner_optimizer: FlatOptimizer | None = None
         self._restored = restored or TaskState()
         self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
@@ -149,12 +157,14 @@ class Task:
         self._intervals = Intervals() if self.eval_every else None
         if self._intervals:
             self.keep("evaluation intervals", self._intervals.tensor)
-        self._counted, self._step_labels = find_counted(objective), 0.0
+        self._counted = find_counted(objective)
+        self._step_labels = 0.0
         if self._counted:
             self.keep("loss by labels", self._tally.by_labels)
         self._position = self._restored.position
         self._evaluated_at: int | None = None
-        self._has_drawn = self._is_final_saved = False
+        self._has_drawn = False
+        self._is_final_saved = False
         self._journal.expect_steps(self._by_steps.steps if self._by_steps else None)
 
     @property

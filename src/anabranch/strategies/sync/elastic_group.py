@@ -33,8 +33,10 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import to_local
 
 _BUFFER = "buffer."
-_SAMPLES, _MAX_NOT_FINITE = 64, 3
-_MAX_STATE_SIZES, _SLACK_BYTES = 8, 1 << 20  # The largest state is the weights and a user's outer optimizer.
+_SAMPLES = 64
+_MAX_NOT_FINITE = 3
+_MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
+_SLACK_BYTES = 1 << 20
 
 
 def list_buffers(module: torch.nn.Module) -> list[Tensor]:
@@ -59,16 +61,24 @@ class ElasticGroup:
     def __init__(
         self, membership: Membership, get_buffers: Callable[[], Sequence[Tensor]], undo: ExitStack, examples: int = 1
     ) -> None:
-        self.membership, self.examples, self._get_buffers, self._undo = membership, examples, get_buffers, undo
+        self.membership = membership
+        self.examples = examples
+        self._get_buffers = get_buffers
+        self._undo = undo
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.fixed: Communicator | None = None
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
         self._position = torch.tensor(membership.protocol.position, device="cpu").view(1, 1, -1)
-        self._phase, self._has_new_round, self._not_finite = REGULAR, False, 0
+        self._phase = REGULAR
+        self._has_new_round = False
+        self._not_finite = 0
 
     def attach(self, task: Any) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state."""
-        self._task, self._phase, self._first_step, task.sites = task, REGULAR, task.steps, self
+        self._task = task
+        self._phase = REGULAR
+        self._first_step = task.steps
+        task.sites = self
         self._roles = get_roles(task)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         self.membership.protocol.position = Position(*self._position.flatten().tolist())
@@ -97,7 +107,8 @@ class ElasticGroup:
 
     def admit(self, *, is_last_step: bool = False) -> None:
         """Let waiting sites join if a round has just ended."""
-        has_new_round, self._has_new_round = self._has_new_round, False
+        has_new_round = self._has_new_round
+        self._has_new_round = False
         if has_new_round and self._phase == REGULAR and not is_last_step:
             self.membership.admit(self._export)
 
@@ -119,7 +130,8 @@ class ElasticGroup:
                     link.broadcast(x.view(torch.uint8), 0)
             return copies
 
-        arrival, size = Arrival(self._task.steps, CLOSING, 1), sum(x.nbytes for x in values)
+        arrival = Arrival(self._task.steps, CLOSING, 1)
+        size = sum(x.nbytes for x in values)
         pending = self.membership.start_round(Proposal(arrival, size, self._sample_common(), share))
         for buffer, x in zip(buffers, self.membership.finish_round(pending)[0], strict=True):
             buffer.detach().copy_(x.view(buffer.shape))
@@ -131,12 +143,12 @@ class ElasticGroup:
     def start_round(self, x: Tensor, weight: float, exchange: Callable[[LongLink | None, float], Any]) -> Round:
         """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is not finite."""
         [is_not_finite] = self.membership.max_over_site(not is_all_finite(x))
-        self._not_finite = (self._not_finite + 1) * is_not_finite
+        self._not_finite = self._not_finite + 1 if is_not_finite else 0
         if self._not_finite > _MAX_NOT_FINITE:
             raise _make_divergence_error(f"The last {self._not_finite} updates of this site were", self._task.steps)
         if is_not_finite:
             notice(f"The update at step {self._task.steps:,} is not finite, so this site is left out of that round.")
-        weight *= not is_not_finite
+            weight = 0
         arrival = Arrival(self._task.steps, self._phase, weight)
         proposal = Proposal(arrival, len(x), self._sample_common(), lambda link: exchange(link, weight))
         return self.membership.start_round(proposal)
@@ -183,8 +195,9 @@ class ElasticGroup:
     def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Return whether the job has gone beyond a saved state."""
         position = self.membership.protocol.position
-        saved = tensors[MEMBERSHIP].flatten()[1] if MEMBERSHIP in tensors else steps * (steps >= self._task.steps)
-        return bool(saved < position.round)
+        if MEMBERSHIP in tensors:
+            return bool(tensors[MEMBERSHIP].flatten()[1] < position.round)
+        return (steps if steps >= self._task.steps else 0) < position.round
 
     def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
         """Return the received tensors, and this site's own for the rest."""
@@ -232,7 +245,9 @@ class SiteMean:
     """
 
     def __init__(self, group: ElasticGroup, like: Tensor, codec: Codec | None, weight: float) -> None:
-        self._group, self._codec, self._weight = group, codec, weight
+        self._group = group
+        self._codec = codec
+        self._weight = weight
         self.error = torch.zeros(len(like) if codec else 0, dtype=like.dtype, device="cpu")
         self._pending: tuple[Tensor, Round] | None = None
 
@@ -267,7 +282,8 @@ class SiteMean:
     def finish(self) -> None:
         """Wait until the round is committed, and store its mean in the input."""
         assert self._pending is not None
-        (x, pending), self._pending = self._pending, None
+        x, pending = self._pending
+        self._pending = None
         (total, error), weight = self._group.finish_round(pending)
         copy_in_pieces(x, total if weight == 1 else total.div_(weight))
         if error is not None:

@@ -44,7 +44,7 @@ def describe_strategy(strategy: Any, option: str, *, may_be_fixed: bool = True) 
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
     values = {f.name: getattr(strategy, f.name) for f in fields(strategy) if f.name not in ("rule", "offload")}
     options = {to_standard_name(key): "a function" if callable(x) else str(x) for key, x in values.items()}
-    return {"the strategy": name} | options
+    return {"the strategy": str(name)} | options
 
 
 def describe_module(module: torch.nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, str]:
@@ -52,7 +52,7 @@ def describe_module(module: torch.nn.Module, reduce: Callable[[Tensor, Op], None
     shared_settings = {
         f"the parameter {name}": f"{str(p.dtype).removeprefix('torch.')} {list(p.shape)}"
         + "".join(f" {placement}" for placement in getattr(p, "placements", ()))
-        + " frozen" * (not p.requires_grad)
+        + ("" if p.requires_grad else " frozen")
         for name, p in module.named_parameters()
     }
     hashes = hash_tensors(to_local(p) for p in module.parameters() if not (p.requires_grad or p.is_meta))

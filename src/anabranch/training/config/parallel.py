@@ -103,7 +103,7 @@ def flag_help(options: Mapping[str, Option]) -> str:
         named = [
             f"{text} for {' and '.join(x)}" for text, x in names_by_default.items() if text != common or not is_shared
         ]
-        default = ", ".join([*named, *[f"otherwise {common}" if named else common] * is_shared])
+        default = ", ".join([*named, *([f"otherwise {common}" if named else common] if is_shared else [])])
         is_switch = all(declaration.default is False for declaration in group.values())
         lines.append(f"{', '.join(group)}: {description}{'' if is_switch else f'. Default: {default}'}.")
     return "\n".join(lines)

@@ -48,7 +48,9 @@ def check_text_inputs(data: object, test: object, *, partitioned: bool, others: 
                 f"A named language model needs the path of a text file as {name}, or token ids in a file or an array, "
                 f"got {type(source).__name__}. To train on other data, pass the model as a module."
             )
-    if unused := ["partitioned"] * partitioned + [name for name, value in others.items() if value is not None]:
+    if unused := (["partitioned"] if partitioned else []) + [
+        name for name, value in others.items() if value is not None
+    ]:
         raise UsageError(f"{unused[0]} does not apply to a named language model, which reads one text file. Remove it.")
 
 
@@ -109,7 +111,11 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
         f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
         + "".join(f"; test text from {file.name}" for file in described)
-        + (f"; {'' if has_ids else 'the last '}{left_out:,} {unit}{'s' * (left_out > 1)} left out" if left_out else "")
+        + (
+            f"; {'' if has_ids else 'the last '}{left_out:,} {unit}{'s' if left_out > 1 else ''} left out"
+            if left_out
+            else ""
+        )
     )
     held_out, validation = _sample_for_evaluation(held_out), validation and _sample_for_evaluation(validation)
     for split, windows in (("validation", validation), (config.evaluation_split, held_out)):

@@ -369,7 +369,7 @@ def split_label_column(arrays: dict[str, Array], column: str, path: Path) -> dic
     width = shape[1] if len(shape) == 2 else 0
     index = _ENDS.get(column.lower(), int(column) - 1 if column.isdecimal() else 0) % max(width, 1)
     if width < 2 or (column.isdecimal() and index != int(column) - 1):
-        size = f"{width} column{'s' * (width != 1)}" if width else f"shape {list(shape)}"
+        size = f"{width} column{'s' if width != 1 else ''}" if width else f"shape {list(shape)}"
         raise UsageError(
             f"Cannot select a label column with {flag('labels', column)}, because the features in {path} have {size}. "
             f"Pass the name of the label array instead, or {flag('labels', NO_LABELS)} for unlabeled data."

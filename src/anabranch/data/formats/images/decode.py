@@ -156,8 +156,10 @@ def _chunks(pixels: Array) -> Iterator[Array]:
 
 def _describe_rounding(mode: str, pixels: Array) -> str:
     brightest = int(pixels.max())
-    hint = f". The brightest pixel is now {brightest} of 255, so rescale to the full 16-bit range first" * (
-        brightest < 64
+    hint = (
+        f". The brightest pixel is now {brightest} of 255, so rescale to the full 16-bit range first"
+        if brightest < 64
+        else ""
     )
     return f"16-bit {mode} values were rounded to 8 bits{hint}."
 

@@ -81,7 +81,7 @@ def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
     test = [file for file in files if file not in train]
     expected = train if _CIFAR100_NAME.fullmatch(train[0].name) else [path / f"data_batch_{n}.bin" for n in range(1, 6)]
     missing = [file.name for file in expected if not any(batch.name.startswith(file.name) for batch in train)]
-    notes = [f"{path} is missing {', '.join(missing)}, so the training set is incomplete."] * bool(missing)
+    notes = [f"{path} is missing {', '.join(missing)}, so the training set is incomplete."] if missing else []
     x_test, y_test = _read_batches(test, labels) if test else (None, None)
     return Content(*_read_batches(train, labels), x_test, y_test, images=True, notes=tuple(notes))
 
@@ -255,7 +255,8 @@ def _select_test_set(train: ImageListing, splits: dict[str, Path]) -> tuple[Imag
             )
         else:
             test = images
-            notes += [f"Using {images.folder} as the test set."] * (split == "validation")
+            if split == "validation":
+                notes.append(f"Using {images.folder} as the test set.")
     return test, notes
 
 

@@ -221,7 +221,7 @@ def _select_dataset(datasets: dict[str, Files], folder: Path) -> tuple[Files, li
     if has_idx_files(folder):
         others = ", ".join(name for name in names if name)
         note = f"Ignoring other datasets in {folder}: {others}. To use one, pass the path of its image file."
-        return datasets[""], [note] * bool(others)
+        return datasets[""], [note] if others else []
     if len(names) > 1:
         first = datasets[names[0]]
         raise UsageError(
