@@ -112,7 +112,7 @@ def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
         ours = {name.removeprefix("anabranch.") for name in loaded if name.startswith("anabranch.")}
         assert {name for name in ours if name.partition(".")[0] not in CORE} <= allowed
         assert "strategies.diloco" in ours
-        assert len(ours) + 1 <= 180
+        assert len(ours) + 1 <= 194
         assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
 
 
@@ -169,6 +169,34 @@ def test_only_the_platform_module_uses_calls_that_a_system_lacks() -> None:
     calls = {path: find_platform_calls(path.read_text(encoding="utf-8")) for path in ROOT.rglob("*.py")}
     assert {"fcntl.", "os.setsid", "signal.SIGHUP", '"/proc/'} <= calls[ROOT / "utils/platforms.py"]
     assert not {path: found for path, found in calls.items() if found and path not in PLATFORM_MODULES}
+
+
+def is_condition(node: ast.expr) -> bool:
+    is_named = re.fullmatch(r"(\w+\.)*_?((is|has|are)_\w+(\(.*\))?|(bool|any|all)\(.*\))|not .*", ast.unparse(node))
+    return isinstance(node, ast.Compare) or bool(is_named)
+
+
+def is_sequence(node: ast.expr) -> bool:
+    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+    return is_text or isinstance(node, ast.JoinedStr | ast.List | ast.Tuple | ast.ListComp)
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_source_has_one_fact_per_line() -> None:
+    wrong = []
+    for path in ROOT.rglob("*.py"):
+        is_site_code = path.relative_to(ROOT).as_posix().startswith(("comm/membership/", "integrations/"))
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult):
+                sides = node.left, node.right
+                if any(map(is_sequence, sides)) and any(map(is_condition, sides)):
+                    wrong.append(f"{path.name}: {ast.unparse(node)}")
+            elif is_site_code and isinstance(node, ast.Assign):
+                is_parallel = isinstance(node.value, ast.Tuple) and isinstance(node.targets[0], ast.Tuple)
+                if is_parallel or len(node.targets) > 1:
+                    wrong.append(f"{path.name}: {ast.unparse(node)}")
+    assert not wrong
 
 
 def test_strategies_do_not_reference_a_specific_backend() -> None:

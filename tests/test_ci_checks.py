@@ -21,6 +21,15 @@ def test_check_passes(check):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.checks
+@pytest.mark.timeout(scale_timeout(1800))
+def test_light_installation_works_with_the_oldest_torch():
+    done = subprocess.run([SCRIPT.with_name("light"), "--oldest"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    oldest = re.search(r'"torch>=([\d.]+)"', (SCRIPT.parents[1] / "pyproject.toml").read_text())[1]
+    assert f"torch {oldest}." in done.stdout
+
+
 def test_gate_has_a_stage_for_every_check():
     assert CHECKS
     assert sorted(re.findall(r'^stage ".*" \.ci/check (\w+)', SCRIPT.with_name("run").read_text(), re.M)) == sorted(

@@ -47,7 +47,7 @@ _OPTIMIZER = "optimizer/"
 
 @dataclass(frozen=True)
 class Settings:
-    """The arguments of a callback."""
+    """The arguments with which a `SpreadCallback` was created."""
 
     strategy: StrategyLike
     strict: bool
@@ -151,7 +151,10 @@ class Attachment:
 
     @contextmanager
     def synchronized(self) -> Iterator[None]:
-        """Like `Spread.synchronized`, but the ranks of a site also get the same buffers. Collective."""
+        """Give all ranks the synchronized model inside the context, as `Spread.synchronized` does. Collective.
+
+        With DDP inside each site, the ranks of a site first get the same buffers.
+        """
         if self.site and self.is_active:
             self.site.share_buffers()
         with self.replica.synchronized():
@@ -204,7 +207,7 @@ class Attachment:
             self._final_checksums = self._compute_checksums()
 
     def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
-        """Finish training when the framework calls the method of `owner` that runs its last hooks.
+        """Make the framework's method `name` of `owner`, which runs its last hooks, call `finish` first.
 
         Such a hook may load a moving average, which each rank has taken of its own weights. So the ranks average
         whatever differs afterwards.
@@ -251,13 +254,14 @@ class Attachment:
 
     @property
     def has_state(self) -> bool:
-        """Whether `serialize` can be called."""
+        """Whether the strategy has a state to save: training is running, or it ended with `keep_state`."""
         return self.is_active or self._final_state is not None
 
     def serialize(self) -> bytes:
-        """Return all that this rank needs to resume and that frameworks save only for rank 0. Collective.
+        """Return this rank's strategy and optimizer state as the bytes of a safetensors file. Collective.
 
-        Call it while the module holds the synchronized weights that the framework saves.
+        A framework's own checkpoint holds only rank 0's state. Call this while the module has the synchronized weights
+        that the framework saves.
         """
         checksums = self._compute_checksums()
         if self._final_state is None:

@@ -36,7 +36,7 @@ _REMEDY = (
 
 @dataclass(frozen=True)
 class DDPSite:
-    """The ranks that form one worker of the strategy with this rank. All methods are collective.
+    """A site: the ranks that DDP joins into one worker of the strategy. All methods are collective.
 
     Attributes:
         group: Their process group.
@@ -83,24 +83,27 @@ class DDPSite:
                 share_state(comm, ModuleState(module))
 
     def add(self, count: int) -> int:
-        """Return the sum of the ranks' `count`."""
+        """Return the sum of `count` over the ranks of the site."""
         with _connect(self.group) as comm:
             return sum(all_gather_object(comm, count))
 
     def average(self, tensor: Tensor) -> Tensor:
-        """Return the mean of the ranks' `tensor`, which must be on the device that they train on."""
+        """Return the mean of `tensor` over the ranks of the site. It must be on the device that they train on."""
         dist.all_reduce(total := tensor.clone(), group=self.group)
         return total / self.group.size()
 
     def find_copies(self, tensors: Mapping[str, Tensor]) -> list[str]:
-        """Return the names of the `tensors` that the site's first rank has too. That rank gets an empty list."""
+        """Return the names of the `tensors` that equal those of the site's first rank, and so need not be saved.
+
+        The first rank itself gets an empty list.
+        """
         digests = {name: compute_digest(tensor) for name, tensor in tensors.items()}
         with _connect(self.group) as comm:
             first = all_gather_object(comm, digests)[0]
         return [name for name, digest in digests.items() if self.group.rank() and first.get(name) == digest]
 
     def fetch_copies(self, tensors: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
-        """Return the entries `names` of the `tensors` of the site's first rank."""
+        """Return the site's first rank's `tensors` with the given `names`, which `find_copies` left out of a save."""
         with _connect(self.group) as comm:
             first = broadcast_named_tensors(comm, tensors)
         return {name: first[name] for name in names}
@@ -152,7 +155,7 @@ def arrange_sites(groups: Sequence[Sequence[int] | None]) -> list[list[int]]:
 
 
 def describe_sites(layout: Sequence[Sequence[int]] | None) -> str:
-    """Return a phrase such as "2 site(s) of 2 ranks (the first has [0, 1])"."""
+    """Return the `layout` of ranks in words, such as "2 site(s) of 2 ranks (the first has [0, 1])"."""
     if layout is None:
         return "one worker per rank"
     return f"{len(layout)} site(s) of {len(layout[0])} ranks (the first has {list(layout[0])})"

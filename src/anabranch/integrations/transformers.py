@@ -133,7 +133,7 @@ def _find_training_call() -> tuple[Any, str | None, Any]:
 
 
 def _follow_job(attachment: Attachment, trainer: Any) -> None:
-    """Make `trainer` skip the steps, with their batches and learning rates, that the job took without this site."""
+    """Make `trainer` skip the steps that other sites took before this one joined, with their batches and rates."""
     if not hasattr(trainer, RUN_EPOCH):
         attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
         raise error
@@ -171,7 +171,7 @@ def _get_state_path(checkpoint: str | Path, rank: int) -> Path:
 
 
 class _Saving:
-    """The contexts in which the trainer writes a checkpoint, and calls the `on_save` hooks afterwards."""
+    """Context managers that wrap the trainer's saving of a checkpoint, and its `on_save` hooks after that."""
 
     def __init__(self, attachment: Attachment, trainer: Any, trial: Any) -> None:
         self._attachment = attachment
@@ -181,7 +181,7 @@ class _Saving:
 
     @contextmanager
     def calling_hooks(self) -> Iterator[None]:
-        """Keep the weights of a checkpoint that is written in this context until its end, for `on_save`."""
+        """If a checkpoint is written in this context, keep the synchronized weights until it ends, for `on_save`."""
         try:
             with ExitStack() as self._until_hooks_end:
                 yield

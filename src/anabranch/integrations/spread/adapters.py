@@ -27,9 +27,9 @@ _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws th
 
 
 def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that continues `run` in a greenlet until it waits for the user's loop, and raises its errors.
+    """Wrap `run` in a greenlet, and return a function that resumes it until it next waits for the user's loop.
 
-    greenlet loses the error of a greenlet that ends while it disposes of one that another thread has collected.
+    That function raises any error of `run` itself, because greenlet can lose an error during a garbage collection.
     """
     errors: list[BaseException] = []
 
@@ -247,11 +247,11 @@ class UserLoopTask(Task):
 
     @property
     def has_final_weights(self) -> bool:
-        """Whether the strategy has said which weights all ranks would have if training stopped now."""
+        """Whether the strategy can compute the weights that all ranks would have if training stopped now."""
         return self._get_evaluation_weights is not None
 
     def load_final_weights(self, comm: Communicator) -> None:
-        """Overwrite the objective's weights with those. Collective."""
+        """Overwrite the module's weights with those that all ranks would have if training stopped now. Collective."""
         assert self._get_evaluation_weights is not None
         if not self.sites:  # They evaluate the weights of the last round, for which nobody waits.
             self.settle()

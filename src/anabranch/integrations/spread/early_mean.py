@@ -26,9 +26,10 @@ _PAUSE = 16  # steps without a guess after a wrong one. It doubles if the next w
 
 
 class EarlyMean:
-    """The mean over `comm` of the gradients of `flat`. Creating it is collective. `guard` wraps each hook.
+    """The mean of the gradients of `flat` over the ranks of `comm`, started during the backward pass.
 
-    Whenever the ranks exchange their flags, they call `close` before and `resolve` after. `average` may follow.
+    Creating it is collective. `guard` is a context manager that reports an error in a hook to the other ranks. Whenever
+    the ranks exchange their status flags, they call `close` before and `resolve` after. `average` may follow.
 
     Attributes:
         scaler: The loop's `GradScaler`, which will unscale the gradients before the step.
@@ -67,9 +68,9 @@ class EarlyMean:
             yield
 
     def close(self, *, is_step: bool) -> tuple[bool, bool]:
-        """Return whether this rank has sent gradients early, and whether those are of no use.
+        """Return whether this rank has sent gradients during the backward pass, and whether they are now outdated.
 
-        `is_step` tells whether a step with the current gradients follows.
+        They are if the loop has changed them since, or if no optimizer step follows (`is_step` is false).
         """
         is_stale = not is_step
         if self._checksums:
@@ -82,7 +83,10 @@ class EarlyMean:
         return bool(self._checksums), is_stale
 
     def resolve(self, *, any_sent: bool, is_valid: bool) -> None:
-        """Complete what any rank has started. The arguments are the same on all ranks."""
+        """Complete the early exchange if any rank has started it, and discard its result unless it `is_valid`.
+
+        The arguments must be the same on all ranks.
+        """
         if not any_sent:
             return
         self._send_rest()

@@ -512,7 +512,7 @@ class Spread:
                 runner.load(runner_state)
 
     def _make_header(self) -> Tensor:
-        """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
+        """Return the header of a state dict. It is padded to a fixed length, for `torch.distributed.checkpoint`."""
         version = STATE_FORMAT if self._shard_group else _UNSHARDED_FORMAT
         fields = {"format": version, "strategy": self._name, "optimizers": len(self._setup.optimizers)}
         text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))

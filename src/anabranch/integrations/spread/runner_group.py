@@ -14,9 +14,10 @@ from anabranch.utils.torch_compat import copy_each
 
 
 class RunnerGroup:
-    """The runners of `strategy` on the `parameters` of optimizer `number`. Construction is collective.
+    """The runners of `strategy` for the `parameters` of the optimizer with index `number`. Creating it is collective.
 
-    Their joint state is that of one runner with all parameters, so a checkpoint does not depend on the devices.
+    There is one runner, or one for each dtype. Their joint state is that of one runner with all parameters, so a
+    checkpoint does not depend on the devices.
     """
 
     def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
@@ -39,7 +40,7 @@ class RunnerGroup:
         return states[0] | {"weights": weights, EDITS: torch.stack([state[EDITS] for state in states]).amax(0)}
 
     def split_state(self, state: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:
-        """Return each runner's part of `state`. They lack the weights if those do not fit the parameters."""
+        """Divide a saved `state` among the runners. Weights that do not fit the parameters are left out."""
         if len(self.runners) == 1:
             return [state]
         rest = {name: x for name, x in state.items() if name != "weights"}

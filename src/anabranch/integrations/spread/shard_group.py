@@ -83,23 +83,26 @@ class ShardGroup:
                 comm.allreduce(x, op)
 
     def any(self, flag: bool) -> bool:
-        """Return whether `flag` is true on any rank. Collective."""
+        """Return whether `flag` is true on any rank that holds a shard of the module. Collective."""
         self.allreduce(x := torch.tensor([int(flag)], device="cpu"), "max")
         return bool(x)
 
     def barrier(self) -> None:
-        """Wait for all ranks, and raise the error of one that has failed."""
+        """Wait for the ranks that hold the other shards. If one of them has failed, raise its error."""
         self.any(flag=False)
 
     def share_text(self, text: str) -> str:
-        """Return `text`, or that of another rank if it is empty. Collective."""
+        """Return `text` if it is not empty, and otherwise the first text of another shard that is not. Collective."""
         for comm, stack in self._sessions:
             with _raising_cause(stack):
                 text = next(filter(None, [text, *all_gather_object(comm, text)]), "")
         return text
 
     def wrap(self, comm: Communicator, parameters: Mapping[str, Tensor], codec: str, *, is_alone: bool) -> Communicator:
-        """Return the communicator `comm` between the sites, for a strategy that runs on shards of `parameters`."""
+        """Extend `comm`, which connects the sites, so that a strategy can run on the shards of `parameters`.
+
+        Raise an error if `codec` cannot compress such shards. That does not matter if the site `is_alone`.
+        """
         wrapped = _ShardCommunicator(comm, self, parameters)
         if codec != NONE and not is_alone and not parse_powersgd_rank(codec):  # PowerSGD has an error of its own
             wrapped.check_equally_sharded(f"compress='{codec}' would make its copies differ", "Pass compress='none'")
@@ -124,7 +127,7 @@ def distribute_like(like: Tensor, local: Tensor) -> Tensor:
 
 
 class _ShardCommunicator:
-    """A communicator between the sites, with the optional features that tell a strategy about the other shards."""
+    """A communicator between the sites that can also sum over this site's shards, and say where each one lies."""
 
     def __init__(self, comm: Communicator, shard_group: ShardGroup, parameters: Mapping[str, Tensor]) -> None:
         self._comm = comm
@@ -154,7 +157,7 @@ class _ShardCommunicator:
             yield Block(p.shape, offset, to_local(p).shape)
 
     def check_equally_sharded(self, consequence: str, remedy: str) -> None:
-        """Raise a `UsageError` if two ranks hold the same elements of some parameters, but not of all."""
+        """Raise a `UsageError` if some parameters are replicated inside the site while others are sharded."""
         name = min(self._counts, key=self._counts.__getitem__)
         if self._counts[name] < max(self._counts.values()):
             raise UsageError(
@@ -172,7 +175,7 @@ def _count_shards(parameter: Any) -> int:
 
 @contextmanager
 def _raising_cause(session: ExitStack) -> Iterator[None]:
-    """Close `session` if one of its ranks has failed. That raises the rank's error, for the other sessions to share."""
+    """If a rank of `session` fails, close the session, so that the rank's own error is raised and passed on."""
     try:
         yield
     except (RankFailed, PeerLost):
@@ -182,7 +185,7 @@ def _raising_cause(session: ExitStack) -> Iterator[None]:
 
 @contextmanager
 def _keeping_rank_label() -> Iterator[None]:
-    """Stop the next session from adding its own number of this rank to the message of an error."""
+    """Label an error with this process's global rank, so that no session labels it with its own numbering."""
     try:
         yield
     except Exception as error:

@@ -35,7 +35,7 @@ _SCALARS = ("steps", "worth of ")
 
 
 class ShardedState:
-    """A converter for the state of `runner` between flat tensors and DTensors on the ranks of `shard_group`."""
+    """A converter of the state of `runner` between flat tensors and DTensors on the ranks of `shard_group`."""
 
     def __init__(self, shard_group: ShardGroup, runner: Runner) -> None:
         self._runner = runner

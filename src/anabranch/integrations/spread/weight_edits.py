@@ -65,11 +65,9 @@ class WeightEditDetector:
         self._threshold = _JUMP_FACTOR * self._find_largest_change()
 
     def record_exchange(self) -> None:
-        """Record the weights after a synchronization, so that its changes are not mistaken for user edits.
+        """Record the weights after a synchronization, so that its changes are not mistaken for the user's edits.
 
-        The detection threshold is raised to cover the change.
-
-        The user's weight clipping may undo that update, which must not count as loading weights.
+        The threshold is raised to cover that change, because the user's weight clipping may undo it.
         """
         self._threshold = self._threshold.maximum(2 * self._find_largest_change())
         self.record_baseline()

@@ -127,7 +127,7 @@ _KNOWN_STATES: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 
 
 def has_newly_loaded_state(optimizer: Optimizer) -> bool:
-    """Return whether `optimizer` has loaded the state of earlier steps since this function last saw it.
+    """Return whether `optimizer` has loaded a checkpoint since this function was last called with it.
 
     The load may precede `spread`, so no hook can see it. But it leaves two traces: `optimizer.state` is a new object,
     and each parameter group lists "params" after the hyperparameters, as `state_dict` does.
