@@ -114,6 +114,7 @@ def test_warning_names_augmentation_and_reading_costs_that_are_not_simulated(
 
 
 def test_warning_names_every_cost_that_is_not_simulated() -> None:
-    warning = describe_unmodeled_costs(make_run(optimizer="muon", augment=None, data_servers=1), CLUSTER)
+    run = make_run(augment=None, data_servers=1)
+    warning = describe_unmodeled_costs(replace(run, config=run.config.with_options(optimizer="muon")), CLUSTER)
     assert "Muon's orthogonalization" in warning
     assert "Data servers bring no speed-up" in warning
