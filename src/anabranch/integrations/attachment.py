@@ -189,8 +189,8 @@ class Attachment:
     def finish(self, *, keep_state: bool = False) -> None:
         """Synchronize the ranks a last time, and detach from the trainer. Collective.
 
-        With `keep_state`, later calls of `serialize` return the state from before that synchronization, so that more
-        training continues the interrupted round.
+        With `keep_state`, the strategy's state from before that synchronization is retained for `serialize`. A
+        checkpoint that is saved after training can then resume in the middle of a round.
         """
         if not self.is_active:
             return
@@ -207,10 +207,10 @@ class Attachment:
             self._final_checksums = self._compute_checksums()
 
     def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
-        """Make the framework's method `name` of `owner`, which runs its last hooks, call `finish` first.
+        """Patch the method `name` of `owner`, which runs the trainer's end-of-training hooks, to call `finish` first.
 
-        Such a hook may load a moving average, which each rank has taken of its own weights. So the ranks average
-        whatever differs afterwards.
+        Such a hook may replace each rank's weights with that rank's moving average. So after the method, the ranks
+        average any parameters that differ. `keep_state` is passed to `finish`.
         """
 
         @contextmanager
@@ -235,7 +235,8 @@ class Attachment:
     def average_parameters(self, module: nn.Module) -> None:
         """Average the parameters of `module` that differ between the ranks. Collective.
 
-        The mean of the ranks' moving averages is the moving average of their mean weights.
+        `module` usually holds a moving average of this rank's weights. The mean of those moving averages equals the
+        moving average of the ranks' mean weights.
         """
         if self.is_active and self._has_local_weights:
             _average_parameters(self.replica.comm, module)
@@ -294,9 +295,10 @@ class Attachment:
         return safetensors.torch.save({k: x.to("cpu", copy=True, memory_format=layout) for k, x in tensors.items()})
 
     def resume(self, content: bytes | None, checkpoint: object) -> None:
-        """Restore this rank from the result of `serialize`, after the framework has loaded `checkpoint`. Collective.
+        """Restore this rank's strategy and optimizer state, after the trainer has loaded a checkpoint. Collective.
 
-        `content` is None if the checkpoint has no state for this rank.
+        `content` is what `serialize` returned, or None if the checkpoint has no state for this rank. `checkpoint` names
+        the checkpoint in messages.
         """
         try:
             tensors, header, problem = self._parse(content)
@@ -381,7 +383,11 @@ def names_sites(options: Mapping[str, Any]) -> bool:
 def _find_site_group(
     options: Mapping[str, Any], size: int, wrappers: Sequence[DistributedDataParallel]
 ) -> dict[str, Any]:
-    """Return the argument of `spread` that makes the framework's `size` ranks one site."""
+    """Return the `process_group` keyword argument with which `spread` treats the trainer's `size` ranks as one site.
+
+    The group comes from the trainer's DDP `wrappers`, and the result is empty without DDP. Raise a `UsageError` if the
+    user's `options` for `spread` conflict with such a site.
+    """
     if options.get("process_group") is not None:
         raise UsageError("With store or survive, all ranks of the trainer form one site. Remove process_group.")
     if size > 1 and options.get("survive"):

@@ -1,7 +1,7 @@
-"""Every private name of the wrappers and trainers around a user's loop that Anabranch needs, with the reason for each.
+"""Access to private names of torch's DDP and `GradScaler`, of transformers' `Trainer`, and of Lightning.
 
-They belong to torch's DDP and `GradScaler`, to the `Trainer` of transformers, and to Lightning. Each is looked up only
-when it is used. `utils/torch_compat.py` has the other private names.
+Each entry says why no public API suffices. A name is looked up only when it is used. `utils/torch_compat.py` has the
+other private names that Anabranch needs.
 """
 
 import sys
@@ -68,7 +68,10 @@ def find_hidden_ddp(module: nn.Module) -> DistributedDataParallel | None:
 
 
 def set_hidden_ddp_sync(module: nn.Module, *, enabled: bool) -> bool:
-    """Turn the averaging of `find_hidden_ddp(module)` on or off, and return its old setting, which cannot be read."""
+    """Turn gradient averaging on or off for a `module` under torch's `replicate`, and return the previous setting.
+
+    No public API reads that setting.
+    """
     state = sys.modules["torch.distributed._composable.replicate"].replicate.state(module)
     was_enabled = not state._no_sync
     state._no_sync = not enabled
@@ -81,17 +84,23 @@ def awaits_static_graph(wrapper: DistributedDataParallel) -> bool:
 
 
 def has_comm_hook(wrapper: Any) -> bool:
-    """Return whether a DDP `wrapper` has a communication hook. Only its log tells, also for the built-in hooks."""
+    """Return whether a DDP `wrapper` has a communication hook.
+
+    Only DDP's private logging data shows this for both Python hooks and built-in hooks.
+    """
     return bool(wrapper._get_ddp_logging_data().get("comm_hook"))
 
 
 def set_ddp_group(wrapper: Any, group: ProcessGroup) -> None:
-    """Make a DDP `wrapper` average over `group`. The trainers create the wrapper, and take no group for it."""
+    """Make an existing DDP `wrapper` average its gradients over `group`.
+
+    DDP's public API takes a group only at construction, and the trainers construct the wrapper themselves.
+    """
     wrapper._update_process_group(group)
 
 
 def broadcast_ddp_buffers(wrapper: Any) -> None:
-    """Broadcast the buffers as a DDP `wrapper` does. Publicly, that happens only in a forward pass."""
+    """Make a DDP `wrapper` broadcast its module's buffers now. The public API does so only in a forward pass."""
     wrapper._sync_buffers()
 
 
@@ -101,9 +110,9 @@ def is_fsdp1_parameter(parameter: Tensor) -> bool:
 
 
 def is_creating_state(optimizer: Optimizer) -> bool:
-    """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()`, only to create the state.
+    """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()` only to initialize its state.
 
-    A warm-up also starts at a learning rate of 0, so only the call stack tells the two apart.
+    Such a call has a learning rate of 0. So does the first step of a warm-up, so only the call stack tells them apart.
     """
     if optimizer.state or optimizer.param_groups[0].get("lr"):
         return False
@@ -127,6 +136,9 @@ def get_output_folder(trainer: Any, trial: Any) -> str:
 
 
 def find_averaged_model(callback: object) -> nn.Module | None:
-    """Return the moving average that one of Lightning's callbacks keeps of the model, or None. None exposes it."""
+    """Return the moving-average copy of the model that a Lightning `callback` holds, or None if it has none.
+
+    Lightning's callbacks have no public attribute for that copy.
+    """
     average = getattr(callback, "_average_model", None)
     return average if isinstance(average, nn.Module) else None

@@ -39,7 +39,7 @@ class DDPSite:
     """A site: the ranks that DDP joins into one worker of the strategy. All methods are collective.
 
     Attributes:
-        group: Their process group.
+        group: The process group of the site's ranks.
         layout: The ranks of every site, numbered as in torch's default process group.
         wrappers: The trainer's DDP wrappers.
     """
@@ -103,14 +103,22 @@ class DDPSite:
         return [name for name, digest in digests.items() if self.group.rank() and first.get(name) == digest]
 
     def fetch_copies(self, tensors: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
-        """Return the site's first rank's `tensors` with the given `names`, which `find_copies` left out of a save."""
+        """Fetch the tensors with the given `names` from the site's first rank, and return them.
+
+        `tensors` is what this rank has loaded from its checkpoint. `names` are the tensors that it did not save,
+        because they were equal to the first rank's.
+        """
         with _connect(self.group) as comm:
             first = broadcast_named_tensors(comm, tensors)
         return {name: first[name] for name in names}
 
 
 def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDataParallel]) -> DDPSite | None:
-    """Return this rank's site, or None if each of the trainer's `size` ranks is a worker of its own. Collective."""
+    """Return the site of this rank, that is, the ranks with which it runs DDP. Collective.
+
+    `process_group` has one rank of each site, `size` is the trainer's number of ranks, and `wrappers` are its DDP
+    wrappers. Return None if each rank is a separate worker of the strategy.
+    """
     if size == 1 or size != count_process_group_ranks():
         return None
     group = dist.group.WORLD if process_group is None else process_group
@@ -139,7 +147,10 @@ def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDa
 
 
 def arrange_sites(groups: Sequence[Sequence[int] | None]) -> list[list[int]]:
-    """Return the ranks of each site, given the members of each rank's group, or None for a rank without a group."""
+    """Return the list of ranks of each site. Site k consists of the k-th member of every process group.
+
+    `groups[r]` lists the members of the process group that rank r has passed, or is None if it has no valid group.
+    """
     for rank, members in enumerate(groups):
         if members is None:
             raise UsageError(f"The process_group of rank {rank} is not a process group that contains it. {_REMEDY}")

@@ -60,7 +60,7 @@ class SpreadCallback(Callback):
         self.replica: Spread | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the communicator and the hooks when the trainer is pickled or copied."""
+        """Return the callback's attributes for pickling or copying, without its communicator and hooks."""
         return vars(self) | {"_attachment": None, "replica": None}
 
     def setup(self, trainer: Trainer, *_: Any, **__: Any) -> None:
@@ -74,7 +74,7 @@ class SpreadCallback(Callback):
             )
 
     def on_load_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Keep the ranks' states until training starts."""
+        """Remember each rank's strategy state from `checkpoint`, so that `on_train_start` can restore it."""
         if trainer.state.fn == TrainerFn.FITTING and checkpoint.get("global_step"):
             self._loaded = checkpoint.get(_KEY, [])
 
@@ -144,7 +144,10 @@ def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
 
 
 def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
-    """Give all ranks the mean of the averaged models that Lightning's own callbacks add to a checkpoint."""
+    """Average over all ranks each moving-average model that Lightning's weight-averaging callbacks maintain.
+
+    Each rank computes such a model from its own weights, but a checkpoint stores only one.
+    """
     for callback in trainer.callbacks:
         if (average := find_averaged_model(callback)) is not None:
             attachment.average_parameters(average)
@@ -152,7 +155,10 @@ def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
 
 @contextmanager
 def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator[None]:
-    """Let hooks put each rank's moving average into `module`, and then give all ranks the mean of these."""
+    """Average the parameters of `module` over all ranks when the context exits.
+
+    The context wraps Lightning hooks that may replace the weights with a moving average, which differs between ranks.
+    """
     yield
     attachment.average_parameters(module)
 

@@ -133,7 +133,10 @@ def _find_training_call() -> tuple[Any, str | None, Any]:
 
 
 def _follow_job(attachment: Attachment, trainer: Any) -> None:
-    """Make `trainer` skip the steps that other sites took before this one joined, with their batches and rates."""
+    """Patch `trainer` to skip the steps that the other sites took before this site joined the job.
+
+    For each skipped step, the trainer drops the batches and advances the learning rate scheduler.
+    """
     if not hasattr(trainer, RUN_EPOCH):
         attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
         raise error
@@ -181,7 +184,11 @@ class _Saving:
 
     @contextmanager
     def calling_hooks(self) -> Iterator[None]:
-        """If a checkpoint is written in this context, keep the synchronized weights until it ends, for `on_save`."""
+        """Wrap the trainer's method that saves a checkpoint and then calls the `on_save` hooks.
+
+        If a checkpoint is written, the module retains the synchronized weights until this context exits, so that the
+        hooks see the weights that were saved.
+        """
         try:
             with ExitStack() as self._until_hooks_end:
                 yield
@@ -225,9 +232,9 @@ def _counting_local_tokens(args: Any) -> Iterator[None]:
 def _count_site_tokens(
     site: DDPSite, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> tuple[Any, Any]:
-    """Return the batches of a step, and the mean of the site's token counts in place of this rank's count.
+    """Call the trainer's `get_batch_samples`, and return its batches with the token count averaged over `site`.
 
-    Each rank divides its loss by that mean, so DDP's average over the ranks is the mean over the site's tokens.
+    Each rank divides its loss by that count, so DDP's average over the ranks is the mean loss over the site's tokens.
     """
     batches, tokens = get_batch_samples(*args, **kwargs)
     return batches, None if tokens is None else site.average(torch.as_tensor(tokens, device=site.wrappers[0].device))

@@ -54,10 +54,10 @@ def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
 
 
 class Connections:
-    """The Gloo connections from this process to the processes of the same `site_rank` in other sites.
+    """The Gloo connections from this process to the process with the same `site_rank` in each other site.
 
-    `name` is their ID in the job. They join `size` sites, of which this one is number `rank`. Another thread may close
-    them at any time, which ends all waits on them with a `RuntimeError`.
+    `name` identifies the connections in the job. They link `size` sites, and `rank` is the index of this site among
+    them. Another thread may close them at any time, which makes every pending wait raise a `RuntimeError`.
 
     Attributes:
         active_at: The time at which a transfer last completed.
@@ -80,7 +80,10 @@ class Connections:
         self._link: GlooLink | None = None
 
     def open(self, meter: LinkMeter) -> GlooLink:
-        """Return the link to the other sites. The first call connects, and all of those sites must make it."""
+        """Return the link to the other sites, whose traffic is counted in `meter`.
+
+        The first call establishes the connections, so every one of the sites must make it.
+        """
         if self._link is None:
             # One group with all connections would make them one after the other, in several round trips each.
             self._groups = [run_in_background(lambda n=n: self._connect(n)) for n in range(self._count)]  # type: ignore[misc]

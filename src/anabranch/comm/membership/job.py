@@ -34,10 +34,10 @@ _KEYS = {"settings_hash": "terms", "site_size": "lanes"}  # Sites of earlier rel
 
 
 class Position(NamedTuple):
-    """The identity of the training state that a site holds.
+    """An identifier of a training state, by which sites check that they hold the same one.
 
-    `origin` is the random ID of its job, `round` counts the committed rounds, and `history` is a hash of the sites that
-    took part in them.
+    `origin` is the random ID of the job, `round` counts its completed synchronization rounds, and `history` is a hash
+    of the sites that took part in those rounds.
     """
 
     origin: int
@@ -46,9 +46,10 @@ class Position(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """A process's announcement that it has reached a round.
+    """A process's message to the other sites that it is ready to synchronize at the optimizer step `step`.
 
-    `phase` is `REGULAR`, `ENDING` or `CLOSING`. `weight` is the weight of its update in the mean, and 0 if it has none.
+    `phase` is `REGULAR` during training, `ENDING` in the shortened rounds at its end, and `CLOSING` in the round that
+    closes the job. `weight` is the weight of the process's update in the mean, and 0 if it has no update.
     """
 
     step: int
@@ -57,10 +58,10 @@ class Arrival(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """The record of a committed round.
+    """The record of a synchronization round that all member sites have completed.
 
-    `weights` has each member's weight in the mean, and `dropped` the reason why each other site was removed. Both are
-    keyed by site ID.
+    `attempt` is the ID of the try that succeeded, since a round is repeated after a failure. `weights` has each
+    member's weight in the mean, and `dropped` the reason why each other site was removed. Both are keyed by site ID.
     """
 
     attempt: str
@@ -86,11 +87,15 @@ def get_name(member: str) -> str:
 
 @dataclass
 class Job:
-    """The shared state of a job across sites. A job without members waits for a site to start it with a claim event.
+    """The state of a multi-site training job, which every process computes from the same log of events.
+
+    The member sites synchronize in rounds. An attempt is one try at a round, which is repeated if it fails or the
+    members change. A round is committed once all members have its result. A job without members waits for a site to
+    start it.
 
     Attributes:
         attempt: ID of the current attempt.
-        group: ID of the connections between the members, which a commit keeps.
+        group: ID of the connections between the members. They are reused after a successful round.
         settings_hash: Hash of the settings that all sites must share.
         position: Identity of the training state that the members hold.
         members: IDs of the sites, the oldest first.
@@ -106,8 +111,8 @@ class Job:
         transfer: ID of the connections for that transfer.
         received: The receiver's processes that have their part of the state.
         transfer_seconds: Time that transfers have taken since the last commit.
-        arrivals: The announcements in this attempt, by process.
-        votes: The processes that hold the mean of this attempt.
+        arrivals: The message of each process that is ready to synchronize in this attempt.
+        votes: The processes that have finished averaging the updates in this attempt.
         addresses: What Gloo needs to connect, by the ID of the connections and a key.
         roster: The processes that have a heartbeat in the store, members or not.
     """
@@ -156,7 +161,7 @@ class Job:
         return [f"{member}#{rank}" for rank in range(self.site_size)]
 
     def list_absent(self) -> list[str]:
-        """Return the member sites that have a process which has not yet arrived at the current round."""
+        """Return the member sites in which some process has not yet reported that it is ready for the current round."""
         return [member for member in self.members if not self.arrivals.keys() >= set(self.list_processes(member))]
 
     @property
@@ -214,7 +219,10 @@ class Job:
         return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
 
     def _retry(self, event: Event) -> "Job":
-        """Return the job with a new attempt at the round. It gets new connections, which carry no old messages."""
+        """Return a copy of the job in which the current synchronization round starts over, because of `event`.
+
+        The new try takes the ID of `event`, and gets new connections, which carry no old messages.
+        """
         return replace(
             self,
             attempt=str(event["id"]),

@@ -39,7 +39,10 @@ _STOP_SECONDS = 5.0
 
 
 class Rejoined(Exception):
-    """Raised in a site that has just received the job's state. Its strategy must restart from `steps` and `tensors`."""
+    """An exception that tells a site that it has joined a running job and received the job's training state.
+
+    The site's strategy must restart from the step count `steps` and the state `tensors`.
+    """
 
     def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
         super().__init__(f"This site continues from step {steps:,}.")
@@ -48,7 +51,10 @@ class Rejoined(Exception):
 
 
 class Hooks(NamedTuple):
-    """Callbacks for a site that is kept waiting: `save` writes a checkpoint, and `check_stop` raises on a signal."""
+    """Callbacks that run while a site waits for other sites.
+
+    `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop.
+    """
 
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
@@ -88,7 +94,7 @@ class Membership:
         settings: How this process takes part.
         position: The identity of the state that the site starts with.
         reduce: Function that reduces a CPU tensor over the processes of the site.
-        record: Function that receives each entry of the membership log, in place of `log`.
+        record: Function that receives each entry of the membership log, which `log` then does not store.
 
     Attributes:
         log: The membership log: an entry for each round of this site, and for each of its admissions.
@@ -138,9 +144,10 @@ class Membership:
         return values.tolist()
 
     def enter(self, export: Export) -> None:
-        """Wait until this site is a member and the job has enough sites. Meanwhile, admit others with `export`.
+        """Wait until this site is a member of the job and the job has enough sites to train.
 
-        Raises `Rejoined` if this site has received the job's state in place of its own.
+        Sites that ask to join meanwhile are admitted, and are sent the step count and tensors that `export` returns.
+        Raise `Rejoined` if this site has itself received the job's training state, which replaces its own.
         """
         began = time.monotonic()
         protocol = self.protocol
@@ -166,11 +173,16 @@ class Membership:
             self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
 
     def start_round(self, proposal: Proposal) -> Round:
-        """Start a round with this process's `proposal` in the background, and return at once."""
+        """Start a synchronization round with the other sites in a background thread, and return a handle to it.
+
+        `proposal` describes this process's update and has the function that exchanges it.
+        """
         return Round((lambda: None) if self.has_left else partial(self.protocol.run_round, proposal), proposal)
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Wait for the `pending` round, and return the result of its exchange and the mean weight of its members.
+        """Wait for the synchronization round `pending`, and return its result and the sites' mean averaging weight.
+
+        A site's averaging weight is the factor with which its update counts in the average.
 
         Raises:
             Rejoined: The round continued without this site, which has since been admitted again.
@@ -212,7 +224,10 @@ class Membership:
         return outcome.result, sum(last.weights.values()) / len(last.weights)
 
     def admit(self, export: Export) -> None:
-        """If this site is the oldest member, admit the waiting sites and send them the state from `export`."""
+        """Admit the sites that wait to join the job, and send them the training state that `export` returns.
+
+        Only the site that has been a member for longest does this. On any other site, the call does nothing.
+        """
         protocol = self.protocol
         job = self.protocol.client.job
         is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(protocol.list_waiting(job))
@@ -233,9 +248,10 @@ class Membership:
 
     @contextmanager
     def connect_fixed(self, export: Export) -> Iterator[Communicator]:
-        """Wait for `min_replicas` sites, and yield an ordinary communicator of them, ranked by name.
+        """Wait for `min_replicas` sites, and yield an ordinary communicator in which they are ranked by name.
 
-        No site may leave or join afterwards.
+        `export` returns the training state to send to sites that join during the wait. No site may leave or join
+        afterwards.
         """
         settings = self.settings
         members = list[str]()
@@ -285,10 +301,11 @@ class Membership:
             self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)
 
     def _handle_wait(self, *, is_blocked: bool, may_stop: bool, saves: bool) -> None:
-        """Handle one interval of a wait for other sites.
+        """Report a long wait for other sites to the user, and check for a stop signal. Call this regularly in a wait.
 
-        If the site stays blocked, tell the user and save a checkpoint, once for each wait. Also check for a request to
-        stop.
+        `is_blocked` tells whether training cannot continue, for example because sites are missing. If that lasts, it is
+        logged once, and with `saves` a checkpoint is written. A warning follows later. Stop signals are checked only if
+        `is_blocked` or `may_stop` is true.
         """
         if not is_blocked:
             self._blocked_since = None

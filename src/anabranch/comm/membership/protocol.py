@@ -1,6 +1,6 @@
 """The decisions of one process in a job across sites: when to join, exchange, vote, admit a site or drop one.
 
-They run in a background thread, and touch no training state. Every loop here looks at the latest state of the job
+This code runs in a background thread, and touches no training state. Every loop here reads the latest state of the job
 (`job.py`), and posts the events that are missing from it. No loop remembers what it has posted, so none needs to know
 whether the store or a connection was lost meanwhile.
 """
@@ -71,10 +71,12 @@ class SiteSettings:
 
 
 class Proposal(NamedTuple):
-    """One process's contribution to a round: its `arrival`, and the function that will `exchange` its update.
+    """Everything that one process needs in order to take part in a synchronization round between sites.
 
-    `length` is the number of elements in the update, and `sample` has a few of the global weights. A site whose values
-    differ from those of the other members is dropped.
+    `arrival` tells the other sites the process's step and its weight in the mean. `exchange` is the function that sends
+    its update and computes the round's result. `length` is the number of elements in the update, and `sample` has a few
+    values of the model weights that all sites should share. A site whose step, `length` or `sample` differs from those
+    of the other sites is removed from the job.
     """
 
     arrival: Arrival
@@ -84,14 +86,20 @@ class Proposal(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """The outcome of a successful round: the `result` of the exchange, and the `job` just after the commit."""
+    """The outcome of a successful synchronization round between sites.
+
+    `result` is what the exchange of updates returned, and `job` is the job's shared state just after the round.
+    """
 
     job: Job
     result: Any
 
 
 class Received(NamedTuple):
-    """The training state that this site has received on joining `job`, and the `seconds` that the transfer took."""
+    """The training state (`steps` and `tensors`) that this site has received from another site on joining `job`.
+
+    `seconds` is the duration of the transfer.
+    """
 
     job: Job
     steps: int
@@ -100,7 +108,7 @@ class Received(NamedTuple):
 
 
 class _Mismatches(Exception):
-    """Raised when some members cannot take part in an exchange. Its argument maps their numbers to the reasons."""
+    """An error for sites whose step or weights disagree with the others. Its argument maps site index to reason."""
 
 
 @dataclass
@@ -133,13 +141,15 @@ class _Transfer:
 
 
 class RoundProtocol:
-    """One process's side of the membership protocol. Only one of its blocking methods may run at a time.
+    """One process's part in the protocol by which sites join a job, synchronize in rounds and remove failed sites.
+
+    Only one of its blocking methods may run at a time.
 
     Attributes:
         position: The identity of the state that the site holds.
-        max_bytes: The largest state that this process accepts.
+        max_bytes: Size of the largest training state that this process accepts from another site.
         is_outside: Whether the site waits to be admitted.
-        waiting_for: What the site waits for, if that is not a round in flight, or "".
+        waiting_for: A phrase for messages that names what blocks the site, such as the coordinator, or "".
     """
 
     def __init__(self, settings: SiteSettings, position: Position) -> None:
@@ -181,11 +191,14 @@ class RoundProtocol:
         self._connections = None
 
     def update_status(self, **status: object) -> None:
-        """Add `status` to the heartbeat that the other sites and the coordinator see."""
+        """Add the entries `status` to this process's heartbeat, which the other sites and the coordinator read."""
         self.client.status = self.client.status | status
 
     def wait_for_members_to_finish(self, members: Sequence[str]) -> None:
-        """Wait until the `members` have seen the end of the job. This process may host the store that they need."""
+        """Wait until the sites with the IDs `members` have seen that the job has ended, or until a timeout.
+
+        This process may host the job's store, so it must not exit while they still read from it.
+        """
         client = self.client
         deadline = time.monotonic() + self.client.timeout
         self.update_status(finished=True)
@@ -216,7 +229,10 @@ class RoundProtocol:
         ]
 
     def wait_for_admission(self) -> Job | Received:
-        """Wait until this site is a member, and return the job. If a member had to send the state, return that."""
+        """Wait until this site is a member of the job, and return the job's shared state.
+
+        If another site had to send its training state to this one, return that training state as a `Received` instead.
+        """
         for job in self._follow():
             if self._request_membership(job) == "member":
                 self._drop_failed(job)
@@ -226,10 +242,11 @@ class RoundProtocol:
         raise AssertionError
 
     def run_round(self, proposal: Proposal) -> Committed | Received | None:
-        """Take part in one round: arrive, exchange the update, vote, and wait for the commit.
+        """Take part in one synchronization round, and return its outcome once all member sites have completed it.
 
-        If the others drop this site, wait until it is admitted again, and return the state that it has received. Return
-        None instead if the site's training is ending.
+        `proposal` describes this process's update and has the function that exchanges it. If the other sites remove
+        this one, wait until it is admitted again, and return the training state that it receives. If its training is
+        ending, return None instead of rejoining.
         """
         attempt = None
         transfer = None
@@ -270,9 +287,10 @@ class RoundProtocol:
         raise AssertionError
 
     def serve_newcomers(self, steps: int, tensors: Mapping[str, Tensor], ended: threading.Event) -> list[str]:
-        """Admit waiting sites one by one, send them the state (`steps` and `tensors`), and return their IDs.
+        """Admit the sites that wait to join, send each the training state (`steps`, `tensors`), and return their IDs.
 
-        Only the site's first process admits. The other processes send their shards, until `ended` is set.
+        Only the first process of this site decides on admissions. Its other processes send their shards of the state to
+        each admitted site, until the event `ended` is set.
         """
         transfer = None
         tried = list[str]()
@@ -311,7 +329,10 @@ class RoundProtocol:
         return {"round_trip": self.client.round_trip, "connections": self._connections_asked}
 
     def _follow(self) -> Iterator[Job]:
-        """Yield the job whenever it changes, and at short intervals. Raise an error if it stalls for too long."""
+        """Yield the job's shared state whenever it changes, and also at short intervals.
+
+        Raise an error if the job makes no progress for too long.
+        """
         client = self.client
         job = None
         progress = None
@@ -339,7 +360,7 @@ class RoundProtocol:
         raise CommunicationError("This site has left the job.")
 
     def check_timeout(self, seconds: float) -> None:
-        """Raise an error if `seconds` without progress exceed the time that a site may wait."""
+        """Raise an error if this site has waited too long. `seconds` is the time since the job last made progress."""
         if self.client.job is None and seconds > min(self._limit, _FIRST_CONTACT_SECONDS):
             raise UsageError(
                 f"The coordinator at {self.client.coordinator} has not answered for {seconds:.0f} s. Start it with "
@@ -355,9 +376,10 @@ class RoundProtocol:
         self.client.post({"kind": kind, "attempt": job.attempt, "id": make_token(), **content})
 
     def _request_membership(self, job: Job, *, is_ending: bool = False) -> Literal["member", "pending", "outside"]:
-        """Post the event that would make this site a member of `job`, and return its current status.
+        """Ask for this site to become a member of `job` if it is not one, and return its membership status.
 
-        It is "pending" while such an event is in flight, and "outside" if a member has to admit it and send the state.
+        The status is "member", "pending" while a request is unanswered, or "outside" if a member must first admit the
+        site and send it the training state. A site whose training `is_ending` does not ask to be admitted.
         """
         place = self._choose_request(job, is_ending=is_ending)
         if place == "outside":
@@ -413,7 +435,10 @@ class RoundProtocol:
         return self.position.round == 0 and job.settings_hash == self._settings_hash and not was_there
 
     def _claim(self, job: Job) -> None:
-        """Ask to replace `job` by one that starts from this site's state."""
+        """Post a request to restart `job` from this site's training state.
+
+        A site does this if the job has no members, or if its own state is newer than the job's.
+        """
         known = self._known if self._known and self._known.position == self.position else None
         members = [*(known.ready if known else self.settings.initial_sites), self._site]
         if job.settings_hash == self._settings_hash:  # Each of those sites finds out whether it has this state.
@@ -428,7 +453,10 @@ class RoundProtocol:
         self._post(job, "claim", job=claimed.to_json(), **self._link)
 
     def _may_join(self, job: Job) -> bool:
-        """Return whether this site may join `job`. If it may not, raise an error once the members prove to be alive."""
+        """Return whether this site may join `job`, given its settings, its name and the job's size limit.
+
+        If it may not, raise a `UsageError` as soon as heartbeats show that the conflicting members are still alive.
+        """
         same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         witnesses = job.members
         problem = None
@@ -474,7 +502,11 @@ class RoundProtocol:
         return bool(failed)
 
     def _drop_slow(self, job: Job, arrived: set[str], since: float) -> bool:
-        """Drop the members that have not `arrived` by the round's deadline, and return whether there are any."""
+        """Ask to remove the member sites that are too late for the current round, and return whether this was asked.
+
+        `arrived` has the IDs of the sites that have reached the round, and `since` is the time at which the wait began.
+        No site is removed if fewer than `min_replicas` would remain.
+        """
         now = time.monotonic()
         deadline = self.settings.deadline
         is_late = deadline is not None and now - since > deadline + job.transfer_seconds
@@ -487,7 +519,10 @@ class RoundProtocol:
         return True
 
     def _has_enough_sites(self, job: Job) -> bool:
-        """Return whether the job has `min_replicas` sites. Waiting sites count, since they join after this round."""
+        """Return whether `job` has at least `min_replicas` sites, and report it if some are missing.
+
+        Sites that wait to be admitted count too, since they join after the current round.
+        """
         if (missing := self.settings.min_replicas - len(job.members) - len(self.list_waiting(job))) > 0:
             self.report_missing_sites(job, missing)
         elif self.client.status.get("missing"):
@@ -534,7 +569,11 @@ class RoundProtocol:
         return self._start(self._connections, exchange)
 
     def _supervise_exchange(self, job: Job, transfer: _Transfer, length: int) -> None:
-        """Repeat the round if its exchange has failed. Drop a site that does not match, or that cannot connect."""
+        """Check the running exchange of updates (`transfer`), and ask to repeat the round if it has failed.
+
+        Also ask to remove any site whose step or weights differ from the others', or the newest site if connecting
+        fails repeatedly. `length` is the number of elements in the update, which extends the timeout.
+        """
         error = transfer.future.exception() if transfer.future.done() else None
         if isinstance(error, _Mismatches):
             self._post(job, "drop", sites={job.members[rank]: reason for rank, reason in error.args[0].items()})
@@ -550,7 +589,10 @@ class RoundProtocol:
             self._post(job, "drop", sites={job.members[-1]: "the sites could not connect"} if is_hopeless else {})
 
     def _receive(self, admitted: Job) -> Received | None:
-        """Receive the training state from the oldest member, and return it. Return None if the transfer fails."""
+        """Receive the training state from the job's oldest member site, and return it, or None if the transfer fails.
+
+        `admitted` is the job's shared state at the moment when this site was admitted.
+        """
         began = time.monotonic()
         connections = self._connect_pair(admitted, 1)
         transfer = self._start(connections, lambda link: receive_state(link, self.max_bytes))
@@ -586,10 +628,10 @@ class RoundProtocol:
 
 
 def _find_mismatches(headers: Tensor) -> dict[int, str]:
-    """Return the reason for each member that cannot take part in an exchange, by its number.
+    """Find the sites that disagree with the others about the round, and return a reason for each by its index.
 
-    `headers` has a row for each member: its step, its negated phase, its update's length, and a sample of its global
-    weights.
+    `headers` has a row for each site: its step, its negated phase (regular, ending or closing), the length of its
+    update, and a sample of the model weights that all sites should share.
     """
     keys = [tuple(row) for row in headers[:, :2].tolist()]
     leading = headers[keys.index(max(keys))]  # the oldest of those who train on for longest

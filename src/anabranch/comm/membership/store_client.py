@@ -91,8 +91,8 @@ class Heartbeat:
     Attributes:
         status: The content of the last heartbeat.
         beats: Number of different heartbeats seen.
-        silence: Seconds since then, without the time in which the store did not answer.
-        has_exited: Whether its port has been closed.
+        silence: Seconds since the last new heartbeat, not counting time in which the store did not answer.
+        has_exited: Whether the process has exited, as shown by the closing of the TCP port that it listens on.
         is_watched: Whether a thread watches that port.
     """
 
@@ -104,10 +104,10 @@ class Heartbeat:
 
 
 class StoreClient:
-    """A process's view of the job at `coordinator`, which background threads keep up to date.
+    """A local copy of a job's shared state, which background threads keep up to date from the store at `coordinator`.
 
-    `process` is the ID under which it sends heartbeats. Without one, it only watches the job. `shared_settings` are the
-    hash and the JSON text of the settings that this site requires of the others.
+    `process` is the ID under which the client sends heartbeats. If it is empty, the client only observes the job.
+    `shared_settings` has the hash and the JSON text of the settings that must be equal on all sites.
 
     Attributes:
         job: The job as last read, or None before the first answer. Treat it as immutable.
@@ -180,7 +180,10 @@ class StoreClient:
                 self._outbox.put(encode(event))
 
     def wait(self, known: Job | None, seconds: float = 0.05) -> Job | None:
-        """Wait until the job differs from `known`, and return it. `wake_waiters` or `seconds` end the wait early."""
+        """Wait until the job's state is no longer `known`, the state that the caller last saw, and return the latest.
+
+        The wait also ends after `seconds`, or when `wake_waiters` is called.
+        """
         with self._changed:
             if self.job is known:
                 self._changed.wait(seconds)
@@ -239,7 +242,10 @@ class StoreClient:
                 self._closed.wait(2 * _BEAT_SECONDS)
 
     def _write(self, store: Store, is_current: Callable[[], bool]) -> None:
-        """Keep writing heartbeats and queued events to `store`. A `TCPStore` does not answer, so this never waits."""
+        """Write this process's heartbeats and queued events to `store` for as long as `is_current()` is true.
+
+        A `TCPStore` does not acknowledge writes, so they never wait for a reply.
+        """
         if self._own_settings:
             store.set(f"terms {self._own_settings[0]}", self._own_settings[1])
         beat_at = 0.0
@@ -335,9 +341,10 @@ class StoreClient:
                 threading.Thread(target=self._watch_port, args=(process, heartbeat), daemon=True).start()
 
     def _watch_port(self, process: str, heartbeat: Heartbeat) -> None:
-        """Hold a connection to the port of a process, to learn at once when it exits.
+        """Hold a TCP connection to another `process`, and set `heartbeat.has_exited` as soon as its port closes.
 
-        A process that is frozen or cut off keeps its port, and only its silence tells.
+        A process that is frozen or unreachable does not close its port, so only its missing heartbeats reveal the
+        failure.
         """
         has_answered = False
         while not self._closed.is_set() and self.heartbeats.get(process) is heartbeat:

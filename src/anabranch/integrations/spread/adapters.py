@@ -27,9 +27,10 @@ _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws th
 
 
 def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
-    """Wrap `run` in a greenlet, and return a function that resumes it until it next waits for the user's loop.
+    """Wrap `run` in a greenlet, and return a function that resumes it until it next pauses.
 
-    That function raises any error of `run` itself, because greenlet can lose an error during a garbage collection.
+    The returned function re-raises any error from `run`, because greenlet can lose an error during a garbage
+    collection.
     """
     errors: list[BaseException] = []
 
@@ -64,8 +65,9 @@ class UserLoop(Objective):
         flat: Flattened parameters.
         optimizer: The user's optimizer.
         sparse: Indices of the parameters whose gradients are expected to be sparse.
-        sync_status: Function that synchronizes `used` and `overflow` across ranks. None if gradients are not shared.
-        in_place: Whether the strategy may overwrite the loop's gradients, and does not read them after the step.
+        sync_status: Function that makes the ranks agree on the attributes `used` and `overflow`. None if the strategy
+            does not share gradients.
+        in_place: Whether the strategy may overwrite the user's gradients, and does not read them after the step.
             Otherwise it gets a copy.
 
     Attributes:
@@ -135,18 +137,19 @@ class UserLoop(Objective):
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
         """Let the user's optimizer take a step with this rank's own gradients.
 
-        The arguments are ignored, because the user's loop has already run the backward pass.
+        The arguments are ignored, because the user's training loop has already run the backward pass.
         """
         self._update(replaced=False)
         return 0.0
 
     def record_norm(self, gradient: Tensor) -> None:
-        """Do nothing, because the user's loop keeps its own log."""
+        """Ignore the gradient's norm, because the user's training loop does its own logging."""
 
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
-        """Step the user's optimizer with the flat `gradient` that the strategy computed.
+        """Write the flat `gradient` into the parameters' `.grad`, and pause until the user's optimizer has stepped.
 
-        Parameters that no rank used get no gradient, so `skip` is ignored.
+        `skip`, the indices of the parameters to leave unchanged, is ignored. A parameter that has no gradient on any
+        rank is not given one here, so the optimizer skips it anyway.
         """
         for index, part in enumerate(self.gradients.split(gradient)):
             if self.used[index] and not self.overflow:
@@ -158,7 +161,7 @@ class UserLoop(Objective):
         return self.weights
 
     def start_epoch(self, seed: int) -> None:
-        """Do nothing, because the user's loop manages its own RNG."""
+        """Ignore the epoch's `seed`, because the user's training loop manages its own random number generators."""
 
     def _set_gradient(self, index: int, values: Tensor) -> None:
         parameter = self._flat.parameters[index]
@@ -242,7 +245,10 @@ class UserLoopTask(Task):
         return replace(state, tensors=state.tensors | tensors, scopes=state.scopes | self._state.get_scopes(tensors))
 
     def find_rank_specific(self, names: Iterable[str]) -> set[str]:
-        """Return those `names` of tensors in a checkpoint that the strategy has not declared as replicated."""
+        """Return the subset of the state tensors' `names` whose values may differ between ranks.
+
+        A tensor may differ unless the strategy has declared it as replicated.
+        """
         return {name for name, scope in self._state.get_scopes(names).items() if scope != "replicated"}
 
     @property
@@ -304,7 +310,7 @@ class CheckedCommunicator:
         self.equal: Tensor | None = None
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` with that of rank `root`."""
+        """Overwrite `x` with its value on rank `root`. Nothing is sent if `x` is known to be equal on all ranks."""
         is_equal = x is self.equal
         self.equal = None
         if not is_equal:

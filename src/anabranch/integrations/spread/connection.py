@@ -54,7 +54,11 @@ def open_spread_allreduce(
     strategy: Strategy,
     module: nn.Module,
 ) -> AbstractContextManager[Communicator]:
-    """Return a context that yields `comm`, wrapped if the loop uses the native allreduce. Collective."""
+    """Return a context that yields the communicator on which `strategy` runs. Collective.
+
+    If the mode `allreduce` and the strategy allow it, `comm` is wrapped to use the backend's native allreduce, such as
+    NCCL's. Otherwise the context yields `comm` itself.
+    """
     device = trained_parameters(module)[0].device
     reason = (
         "the loop has only one rank" if comm.size == 1 else explain_strategy(strategy, on_gpu=device.type == "cuda")

@@ -1,8 +1,8 @@
 """The mean of the gradients of a user's loop, started during the backward pass.
 
-Until the optimizer steps, the gradients belong to the loop, which may accumulate, clip or replace them. So this module
+Until the optimizer steps, the gradients belong to the user, who may accumulate, clip or replace them. So this module
 guesses that a step will be like the previous one, and sends a copy of each gradient after as many backward passes as
-it had then. At the step, checksums show whether the copies were right. If they were not on any rank, the gradients are
+it had then. At the step, checksums show whether the copies were right. If any rank's were wrong, the gradients are
 sent again. The result is therefore always that of a mean at the step.
 """
 
@@ -26,13 +26,14 @@ _PAUSE = 16  # steps without a guess after a wrong one. It doubles if the next w
 
 
 class EarlyMean:
-    """The mean of the gradients of `flat` over the ranks of `comm`, started during the backward pass.
+    """An average of the gradients over the ranks of `comm`, whose communication starts during the backward pass.
 
-    Creating it is collective. `guard` is a context manager that reports an error in a hook to the other ranks. Whenever
-    the ranks exchange their status flags, they call `close` before and `resolve` after. `average` may follow.
+    `flat` holds the parameters. `guard` returns a context manager that reports an error in a hook to the other ranks.
+    In each step, call `close`, combine its results over the ranks, and pass them to `resolve`. Then `average` yields
+    the mean. Construction is collective.
 
     Attributes:
-        scaler: The loop's `GradScaler`, which will unscale the gradients before the step.
+        scaler: The user's `GradScaler`, which will unscale the gradients before the step.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class EarlyMean:
 
     @contextmanager
     def hooked(self) -> Iterator[None]:
-        """Watch the backward passes for the duration of the context."""
+        """Install hooks that send each gradient as soon as it is computed, for the duration of the context."""
         with ExitStack() as stack:
             for index, parameter in enumerate(self._parameters):
                 if parameter.requires_grad:
@@ -70,7 +71,8 @@ class EarlyMean:
     def close(self, *, is_step: bool) -> tuple[bool, bool]:
         """Return whether this rank has sent gradients during the backward pass, and whether they are now outdated.
 
-        They are if the loop has changed them since, or if no optimizer step follows (`is_step` is false).
+        They are outdated if the user's code has changed them since, or if no optimizer step follows (`is_step` is
+        false). If some gradients were sent, this method also starts sending the rest.
         """
         is_stale = not is_step
         if self._checksums:
@@ -83,9 +85,10 @@ class EarlyMean:
         return bool(self._checksums), is_stale
 
     def resolve(self, *, any_sent: bool, is_valid: bool) -> None:
-        """Complete the early exchange if any rank has started it, and discard its result unless it `is_valid`.
+        """Accept or discard the gradient average that was started during the backward pass.
 
-        The arguments must be the same on all ranks.
+        `any_sent` tells whether any rank has started to send gradients, and `is_valid` whether the sent values are
+        still correct on all ranks. Both must be the same on all ranks.
         """
         if not any_sent:
             return

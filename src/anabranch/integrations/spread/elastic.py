@@ -52,7 +52,7 @@ class _SiteProcesses:
 
 @dataclass(frozen=True)
 class ElasticOptions:
-    """The arguments of `spread` that let sites fail and join. Its docstring describes them."""
+    """The arguments of `spread` that let sites fail and join during training. See `anabranch.spread` for each one."""
 
     survive: bool
     store: object
@@ -67,7 +67,7 @@ class ElasticOptions:
         return "survive" if self.survive else "store"
 
     def check(self, strategy: Strategy, optimizers: Sequence[Optimizer], backend: str, allreduce: str) -> None:
-        """Raise a `UsageError` if these options conflict with each other or with the other arguments of `spread`."""
+        """Raise a `UsageError` if the options for failing and joining sites conflict with any argument of `spread`."""
         check_site_options(self.site, self.min_replicas, self.deadline)
         if self.survive and self.store is not None:
             raise UsageError("Sites that meet at a store always continue without failed ones. Remove survive.")
@@ -92,9 +92,10 @@ class ElasticOptions:
     def join(
         self, module: nn.Module, strategy: Strategy, shards: ShardGroup | None, undo: ExitStack
     ) -> tuple[Communicator, ElasticGroup | None]:
-        """Connect this separately started site to the job at `store`.
+        """Connect this separately started site to the training job whose coordinator is `self.store`.
 
-        Return the strategy's communicator, and the group of sites, which is None if their number is fixed.
+        Return the communicator for the strategy, and the `ElasticGroup` of sites, which is None if the number of sites
+        is fixed. `shards` connects the ranks that shard `module`, if any. Closing `undo` leaves the job.
         """
         coordinator = Coordinator.find(self.store)
         if shards and self.process_group is not None:
@@ -120,10 +121,10 @@ class ElasticOptions:
         launch: ExitStack,
         undo: ExitStack,
     ) -> tuple[Communicator, ElasticGroup]:
-        """Start a job whose initial sites are the ranks of `comm`, for `survive=True`.
+        """Start a job that survives failures (`survive=True`), with each rank of `comm` as one of its initial sites.
 
-        The ranks must hold the same module. This closes `launch`, and with it `comm`. Return the strategy's new
-        communicator and the group of sites.
+        The ranks must hold the same module. `launch` is the exit stack that owns `comm`, and this method closes both.
+        Return the strategy's new communicator and the group of sites. Closing `undo` leaves the job.
         """
         if (self.min_replicas or 1) > comm.size:
             raise UsageError(f"min_replicas is {self.min_replicas}, but there are only {comm.size} ranks. Lower it.")

@@ -21,10 +21,10 @@ from anabranch.utils.torch_compat import (
 
 
 class FlatGradients:
-    """The gradients of the parameters in `flat` as one tensor [P], of which each `.grad` is a view where possible.
+    """One flat tensor that stores the gradients of the parameters in `flat`. Where possible, `.grad` is a view of it.
 
-    The memory is reused in every step. But a loop may keep a gradient beyond `zero_grad()`, for example to combine the
-    gradients of several losses, and expects it to stay unchanged. So memory that the loop still refers to is
+    The memory is reused in every step. But the user may keep a gradient beyond `zero_grad()`, for example to add the
+    gradients of several losses, and expects it to stay unchanged. So memory that the user's code still refers to is
     never overwritten by a later backward pass.
 
     Gradients that are sparse, or differ from the flat tensor in dtype or memory format, are copied. So are the local
@@ -51,7 +51,7 @@ class FlatGradients:
             yield
 
     def gather(self) -> Tensor:
-        """Return the flat gradient [P], with zeros for the parameters that have none."""
+        """Return all gradients as one flat tensor in reused memory, with zeros for the parameters that have none."""
         if not all(
             slot.holds(p.grad) or slot.is_free() for p, slot in zip(self._parameters, self._slots, strict=False)
         ):
@@ -63,14 +63,14 @@ class FlatGradients:
         return gradient
 
     def copy(self) -> Tensor:
-        """Return the flat gradient [P] in new memory."""
+        """Return a copy of all gradients as one newly allocated flat tensor."""
         gradient = torch.empty_like(self._weights)
         for parameter, part in zip(self._parameters, split_into_views(gradient, self._parameters), strict=True):
             copy_gradient(parameter, part)
         return gradient
 
     def split(self, gradient: Tensor) -> list[Tensor]:
-        """Return views of any flat `gradient` [P] in the shapes of the parameters, to be used as their `.grad`."""
+        """Split the flat tensor `gradient` into views in the shapes of the parameters, to be used as their `.grad`."""
         if gradient is not self._gradient:
             return split_into_views(gradient, self._parameters)
         pairs = zip(self._parameters, self._slots, strict=True)
@@ -98,10 +98,10 @@ class FlatGradients:
 
 
 class _Slot:
-    """One parameter's `part` of the flat gradient, and the view of it that the loop sees.
+    """One parameter's slice (`part`) of the flat gradient tensor, and the view of it that serves as its `.grad`.
 
-    The view has a storage object of its own, which shows whether the loop still refers to the memory. It is kept from
-    step to step, because small, long-lived allocations during the backward pass fragment the heap.
+    The view has a storage object of its own, which shows whether the user's code still refers to the memory. The view
+    is reused in every step, because small, long-lived allocations during the backward pass fragment the heap.
     """
 
     _view: Tensor | None
@@ -119,7 +119,7 @@ class _Slot:
         return self._view
 
     def holds(self, gradient: Tensor | None) -> bool:
-        """Return whether `gradient` is stored in this slot."""
+        """Return whether `gradient` already occupies this parameter's slice of the flat gradient tensor."""
         return (
             gradient is not None
             and _is_plain(gradient)
@@ -128,7 +128,7 @@ class _Slot:
         )
 
     def is_free(self) -> bool:
-        """Return whether the memory can be overwritten, because nothing else refers to it."""
+        """Return whether this slice of the flat gradient can be overwritten, because no other tensor refers to it."""
         if self.holds(self._view) and self._count_references() == self._own_references:
             return True
         self._view = None

@@ -329,7 +329,11 @@ class Spread:
 
     @property
     def rank(self) -> int:
-        """The rank of this process, from 0 to `size` - 1, or the number of its site. It changes when sites fail."""
+        """The rank of this process, from 0 to `size` - 1.
+
+        If sites may fail and join, it is the index of this site among the current sites, and can change during
+        training.
+        """
         return (
             self._elastic_group.membership.members.index(self._elastic_group.membership.name)
             if self._elastic_group
@@ -338,7 +342,7 @@ class Spread:
 
     @property
     def size(self) -> int:
-        """The number of ranks, or of sites. It changes when sites fail and join."""
+        """The number of ranks. If sites may fail and join, it is the current number of sites instead."""
         return len(self._elastic_group.membership.members) if self._elastic_group else self.comm.size
 
     @property
@@ -348,17 +352,19 @@ class Spread:
 
     @property
     def membership_log(self) -> Sequence[Mapping[str, Any]]:
-        """One entry for each round, with its "step" and "contributors", and for each admission of this site.
+        """A list with an entry for each synchronization round of this site, and for each time it joined a running job.
 
-        It is empty without `survive` or `store`.
+        A round's entry has its "step" and its "contributors", the sites whose updates were averaged. The log is empty
+        unless `spread` was called with `survive` or `store`.
         """
         return self._elastic_group.membership.log if self._elastic_group else ()
 
     @property
     def link_usage(self) -> LinkUsage | None:
-        """The bytes that this rank has `sent` to distant sites and the `seconds` that took, until `finish`.
+        """The network traffic from this rank to distant sites: the bytes `sent`, and the `seconds` spent in transfers.
 
-        It is None unless the ranks are joined by a long link. `comm.time_spent()` has the seconds spent waiting.
+        It is None unless the ranks use the transport for high-latency links between sites. Read it before `finish`. For
+        the time that training has spent waiting for communication, see `comm.time_spent()`.
         """
         return (
             self._elastic_group.membership.protocol.meter.read() if self._elastic_group else get_link_usage(self.comm)
@@ -523,7 +529,11 @@ class Spread:
     def _prepare_states(
         self, encoded_header: Tensor | None, runner_states: list[dict[str, Tensor]]
     ) -> list[dict[str, Tensor]]:
-        """Return the `runner_states` in the form that the runners load, or raise an error if they do not fit."""
+        """Validate a checkpoint's strategy states, and convert them to the form that `Runner.load` accepts.
+
+        `runner_states` has the saved state of each optimizer's strategy, and `encoded_header` is the checkpoint's
+        header, if it has one. Raise a `UsageError` if they do not match the current strategy, module or rank.
+        """
         header = {} if encoded_header is None else extra_state.decode(encoded_header, torch.device("cpu"))
         if header.get("format", 1) > STATE_FORMAT:
             raise UsageError(
@@ -572,7 +582,10 @@ class Spread:
         return {name: x for name, x in local.items() if name in current or name not in synchronized} | changed
 
     def _reshard(self) -> None:
-        """Free the parameters that FSDP has left gathered. They hide the shards, and would not see new weights."""
+        """Make FSDP free any full parameters that it has left gathered after a forward pass.
+
+        Gathered parameters hide the shards, and would not reflect new weights that are written to the shards.
+        """
         for part in self._fsdp_modules:
             part.reshard()
 

@@ -18,7 +18,7 @@ class Replicas:
     """The ranks that hold a copy of the module, or of this rank's shard of it. All methods are collective.
 
     Attributes:
-        comm: Communicator of those ranks.
+        comm: Communicator of the ranks that hold the copies.
         shard_group: The ranks that hold the other shards of the module, or None if it is not sharded.
     """
 

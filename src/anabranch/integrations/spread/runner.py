@@ -3,8 +3,8 @@
 A strategy is itself a training loop, the same code that `fit` runs. Here it runs in a greenlet, which pauses whenever
 the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
 
-Beside this file, `status.py` has the flags that the ranks exchange, `synchronized.py` the swap of the weights for
-`Spread.synchronized`, and `state.py` the state for checkpoints.
+Beside this file, `status.py` checks that the ranks are at the same step, `synchronized.py` swaps the weights for
+`Spread.synchronized`, and `state.py` collects the state for checkpoints.
 """
 
 import copy
@@ -55,7 +55,7 @@ _UNEQUAL_LOADS = (
 
 
 class StepKind(enum.Enum):
-    """What the strategy is known to do with the weights in one step."""
+    """A prediction of whether the strategy will communicate the model's weights in an optimizer step."""
 
     LOCAL = enum.auto()  # It neither reads nor writes them.
     EXCHANGE = enum.auto()  # It sends or receives them.
@@ -65,9 +65,9 @@ class StepKind(enum.Enum):
 class Runner:
     """A driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
 
-    `number` is the index of that optimizer in `setup.optimizers`. `covered` are those of its parameters that have this
-    runner or another. If sites may fail and join, one runner serves all optimizers, and its step lasts from the first
-    of their steps to the last. Construction is collective.
+    `number` is the index of that optimizer in `setup.optimizers`. `covered` lists all of the optimizer's synchronized
+    parameters, including any that another `Runner` drives. If sites may fail and join, one `Runner` serves all
+    optimizers, and a step of the strategy ends when each of them has stepped. Construction is collective.
 
     Attributes:
         flat: The parameters as one flat tensor.
@@ -139,7 +139,10 @@ class Runner:
     # The calls of `Spread`.
 
     def finish(self) -> bool:
-        """Run the strategy's final synchronization, and return whether any rank has just loaded weights. Collective."""
+        """Run the strategy's final synchronization. Collective.
+
+        Return whether any rank has just replaced its weights by calling the module's `load_state_dict`.
+        """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
         if self._setup.elastic_group:
@@ -156,7 +159,10 @@ class Runner:
         return announced
 
     def use_synchronized_weights(self) -> None:
-        """Give the module the weights that `finish` would leave, until `synchronized.swap_out`. Collective."""
+        """Temporarily give the module the weights that all ranks would share if training ended now. Collective.
+
+        `self.synchronized.swap_out` restores this rank's own weights.
+        """
         self.flat.pull(freeze=False)
         edits = copy.copy(self.edits)  # the loop may still undo its edits
         self._inspect(edits)
@@ -164,7 +170,10 @@ class Runner:
         self.synchronized.swap_in(self.task, self._status.sync(edits, self.task.steps))
 
     def average_gradients(self, scaler: Any) -> None:
-        """Under "allreduce", exchange the gradients now instead of in the optimizer's next step. Collective."""
+        """Under "allreduce", average the gradients now instead of in the optimizer's next step. Collective.
+
+        `scaler` is the user's `GradScaler`, or None.
+        """
         if not self._capabilities.averages_gradients or self._loop.updating or self._scaler_prepared:
             return
         if scaler is not None and scaler.is_enabled():
@@ -241,7 +250,11 @@ class Runner:
         self.flat.push()
 
     def _switch(self) -> None:
-        """Resume the strategy until it pauses. Restart it if the other sites have sent their state meanwhile."""
+        """Resume the strategy's greenlet until it next waits for the user's training loop.
+
+        If this site has meanwhile rejoined the job and received its training state, restart the strategy from that
+        state.
+        """
         if not self._setup.elastic_group:
             self._resume()
         elif restored := self._setup.elastic_group.catch_new_state(self._resume):
@@ -303,7 +316,7 @@ class Runner:
             self._count_step(optimizer)
 
     def _count_step(self, optimizer: Optimizer) -> None:
-        """Note that `optimizer` has stepped, and end the strategy's step once all have."""
+        """Record that `optimizer` has stepped, and finish the strategy's step if every optimizer has now stepped."""
         if not self._loop.updating:
             return
         if len(self._optimizers) > 1:
@@ -332,7 +345,7 @@ class Runner:
             self.flat.push()
 
     def _plan_step(self) -> StepKind:
-        """Return what the strategy will do with the weights in the next step."""
+        """Predict whether the strategy will send or receive the model's weights in the next optimizer step."""
         exchange = self._capabilities.exchange
         if not self.built_in or exchange.weight_steps is None:
             return StepKind.UNKNOWN
@@ -346,7 +359,11 @@ class Runner:
 
     @property
     def _needs_weights(self) -> bool:
-        """Whether the flat weights must be up to date. A local step skips them if they are a separate copy."""
+        """Whether the current step must copy the weights between the module and the strategy's flat tensor.
+
+        The copy is skipped if the flat tensor has its own memory and the strategy will not use the weights in this
+        step.
+        """
         return not (self._step_kind is StepKind.LOCAL and self.flat.is_separate)
 
     def _pull_for_step(self) -> None:
@@ -396,9 +413,10 @@ class Runner:
         self.edits.record_exchange()
 
     def _reject_loaded_weights(self) -> None:
-        """If sites may fail and join, reject `load_state_dict`, and treat other edits as a part of the update.
+        """Raise a `UsageError` if `load_state_dict` has changed the module's weights while sites may fail and join.
 
-        Such sites cannot agree to restart the strategy.
+        New weights require a restart of the strategy, on which such sites cannot agree. Any other change that the user
+        makes to the weights counts as a part of the training update.
         """
         if self._setup.elastic_group and (self.edits.announced or self._step_kind is StepKind.EXCHANGE):
             if self.edits.announced and self.edits.loaded:
@@ -434,8 +452,9 @@ class Runner:
     def _apply_status(self, status: GroupStatus, local: Tensor | None) -> None:
         """Bring the ranks back in sync after the user has frozen parameters or loaded new weights.
 
-        Newly frozen parameters are averaged across the ranks. If all ranks have loaded weights, the strategy restarts
-        from the mean of their `local` weights, which are those from before the strategy's update.
+        `status` tells which of the two has happened. Newly frozen parameters are averaged across the ranks. If all
+        ranks have loaded weights, the strategy restarts from their mean. `local` is a copy of this rank's weights from
+        before the strategy's update, or None if the module still has them.
         """
         dtype = self.flat.weights.dtype
         newly_frozen = sorted(status.frozen - self._status.shared_frozen)

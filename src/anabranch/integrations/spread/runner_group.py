@@ -1,4 +1,4 @@
-"""The runners of one optimizer: usually one, or one for each dtype if gradients are sent in their own dtypes."""
+"""The `Runner` objects that together run the strategy on the parameters of one optimizer."""
 
 from collections.abc import Iterator, Mapping
 from functools import reduce
@@ -14,10 +14,11 @@ from anabranch.utils.torch_compat import copy_each
 
 
 class RunnerGroup:
-    """The runners of `strategy` for the `parameters` of the optimizer with index `number`. Creating it is collective.
+    """The `Runner` objects that run `strategy` on one optimizer's `parameters` whenever that optimizer steps.
 
-    There is one runner, or one for each dtype. Their joint state is that of one runner with all parameters, so a
-    checkpoint does not depend on the devices.
+    `number` is the optimizer's index in `setup.optimizers`. There is usually one runner, but one per dtype if gradients
+    are sent in their own dtypes. The saved state has the same form in both cases, so a checkpoint does not depend on
+    the devices. Construction is collective.
     """
 
     def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
@@ -40,7 +41,10 @@ class RunnerGroup:
         return states[0] | {"weights": weights, EDITS: torch.stack([state[EDITS] for state in states]).amax(0)}
 
     def split_state(self, state: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:
-        """Divide a saved `state` among the runners. Weights that do not fit the parameters are left out."""
+        """Split an optimizer's saved strategy `state` into one state for each `Runner` in this group.
+
+        With several runners, each gets the weights of its own parameters. Saved weights of the wrong size are left out.
+        """
         if len(self.runners) == 1:
             return [state]
         rest = {name: x for name, x in state.items() if name != "weights"}
@@ -50,7 +54,10 @@ class RunnerGroup:
         return [rest | {"weights": torch.cat(parts).to(runner.flat.weights.dtype)} for runner, parts in pairs]
 
     def _iter_parts(self, weights: Tensor) -> Iterator[list[Tensor]]:
-        """Yield for each runner the slices of the joint `weights` [P] that belong to its parameters."""
+        """Yield, for each `Runner` in this group, the slices of `weights` that belong to its parameters.
+
+        `weights` is a flat tensor with the values of all of the optimizer's parameters.
+        """
         parts = weights.split_with_sizes([p.numel() for p in self._parameters])
         by_parameter = dict(zip(self._parameters, parts, strict=True))
         return ([by_parameter[p] for p in runner.flat.parameters] for runner in self.runners)

@@ -25,7 +25,7 @@ class ScalerStep:
     fused: bool
 
     def unscale(self) -> bool:
-        """Unscale the gradients, unless the loop has done so. Return whether any is infinite or NaN."""
+        """Unscale the gradients unless the user has already done so, and return whether any is infinite or NaN."""
         return unscale_gradients(self.scaler, self.optimizer, allow_float16=self.fused)
 
 

@@ -1,4 +1,4 @@
-"""What a `Runner` is built from: the settings of a `spread` call, and the flat form of an optimizer's parameters."""
+"""The settings of a `spread` call, and helpers that prepare an optimizer's parameters for the strategy."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -55,7 +55,10 @@ def is_stateless(strategy: Strategy) -> bool:
 
 
 def keeps_dtype(strategy: Strategy, comm: Communicator, device: torch.device) -> bool:
-    """Return whether `strategy` only has NCCL average the gradients, and so needs no float32 copy of the weights."""
+    """Return whether the parameters can stay in their own dtypes, without a float32 copy of the weights.
+
+    They can if `strategy` does nothing but average uncompressed gradients, and `comm` does that with NCCL on `device`.
+    """
     uses_nccl = device.type == getattr(comm, "reduces_on", None)
     return bool(catalogue.name_of(strategy)) and is_stateless(strategy) and uses_nccl
 
@@ -63,7 +66,11 @@ def keeps_dtype(strategy: Strategy, comm: Communicator, device: torch.device) ->
 def flatten_parameters(
     setup: Setup, parameters: list[nn.Parameter], strategy: Strategy
 ) -> tuple[FlatParameters, Strategy]:
-    """Return the flat form of `parameters`, and `strategy` without its `offload` option if that form carries it out."""
+    """Return `parameters` as one flat tensor, together with the strategy to run on it.
+
+    If `strategy` has `offload=True` and the model is in half precision on a GPU, the flat float32 copy is placed in CPU
+    memory. The returned strategy then has `offload=False`, because nothing is left for it to offload.
+    """
     device = parameters[0].device
     # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
     is_half = any(p.itemsize < torch.float32.itemsize for p in parameters)
@@ -82,9 +89,10 @@ def flatten_parameters(
 def take_over_overlap(
     setup: Setup, flat: FlatParameters, comm: Communicator, strategy: Strategy
 ) -> tuple["EarlyMean | None", Strategy]:
-    """Return the mean that "allreduce" should start during the backward pass, and `strategy` without that option.
+    """Set up the averaging of gradients during the backward pass for the "allreduce" strategy. Collective.
 
-    The mean is None if the gradients are better sent at the step. Collective.
+    Return the `EarlyMean` that does this averaging, or None if the gradients are to be sent at the optimizer step. Also
+    return `strategy` with its own `overlap` option turned off, because the user runs the backward pass.
     """
     options = cast(Any, strategy)
     early = None

@@ -30,9 +30,9 @@ _EXAMPLE = 'process_group=mesh.get_group("site")'
 
 
 class ShardGroup:
-    """The connection to the ranks that hold the other shards of `module`. Creating it is collective among them.
+    """A connection between the ranks that hold the shards of one copy of `module`. Construction is collective.
 
-    Closing `undo` ends the connection, and passes an exception on to them.
+    Closing the exit stack `undo` ends the connection, and reports any exception to the other ranks.
 
     Attributes:
         mesh: The largest device mesh of any parameter.
@@ -53,7 +53,7 @@ class ShardGroup:
         undo.enter_context(_keeping_rank_label())
 
     def check_group(self, process_group: dist.ProcessGroup | None) -> None:
-        """Raise a `UsageError` unless `process_group` has only this rank in common with the site."""
+        """Raise a `UsageError` unless this rank is the only member of `process_group` that shards this model copy."""
         if process_group is None:
             raise UsageError(
                 f"Parameter {next(iter(self._sharded))} is sharded, so spread needs to know which ranks hold the same "
@@ -92,7 +92,7 @@ class ShardGroup:
         self.any(flag=False)
 
     def share_text(self, text: str) -> str:
-        """Return `text` if it is not empty, and otherwise the first text of another shard that is not. Collective."""
+        """Return this rank's `text`, or if it is empty, the first non-empty text from another shard. Collective."""
         for comm, stack in self._sessions:
             with _raising_cause(stack):
                 text = next(filter(None, [text, *all_gather_object(comm, text)]), "")
@@ -101,7 +101,8 @@ class ShardGroup:
     def wrap(self, comm: Communicator, parameters: Mapping[str, Tensor], codec: str, *, is_alone: bool) -> Communicator:
         """Extend `comm`, which connects the sites, so that a strategy can run on the shards of `parameters`.
 
-        Raise an error if `codec` cannot compress such shards. That does not matter if the site `is_alone`.
+        Raise a `UsageError` if the compression method `codec` does not work with the way they are sharded. The check is
+        skipped if `is_alone` is true, which means that there is no other site to send to.
         """
         wrapped = _ShardCommunicator(comm, self, parameters)
         if codec != NONE and not is_alone and not parse_powersgd_rank(codec):  # PowerSGD has an error of its own
@@ -127,7 +128,10 @@ def distribute_like(like: Tensor, local: Tensor) -> Tensor:
 
 
 class _ShardCommunicator:
-    """A communicator between the sites that can also sum over this site's shards, and say where each one lies."""
+    """A communicator between sites for a sharded model.
+
+    It can also sum a tensor over the ranks of this site, and locate this rank's shards within the full parameters.
+    """
 
     def __init__(self, comm: Communicator, shard_group: ShardGroup, parameters: Mapping[str, Tensor]) -> None:
         self._comm = comm

@@ -35,7 +35,12 @@ _SCALARS = ("steps", "worth of ")
 
 
 class ShardedState:
-    """A converter of the state of `runner` between flat tensors and DTensors on the ranks of `shard_group`."""
+    """A converter between a strategy's state on one rank and the form in which a sharded model's checkpoint holds it.
+
+    `runner` runs the strategy, and stores its state in flat tensors that cover only this rank's shard of the model. The
+    checkpoint has one DTensor per parameter instead, so that `torch.distributed.checkpoint` can reshard it.
+    `shard_group` connects the ranks that hold the model's shards.
+    """
 
     def __init__(self, shard_group: ShardGroup, runner: Runner) -> None:
         self._runner = runner
@@ -48,7 +53,10 @@ class ShardedState:
         self._shard = f"shard{ranks.index(dist.get_rank())}of{len(ranks)}"
 
     def export(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the sharded form of the runner's `state`, which is emptied to save memory."""
+        """Convert the strategy's flat `state` on this rank to a dictionary with per-parameter DTensors, for saving.
+
+        Converted entries are removed from `state` to save memory.
+        """
         table = self._make_table()
         to_local(table)[:, 1:] = state.pop(EDITS)
         result = {_TABLE: table}
@@ -63,7 +71,10 @@ class ShardedState:
         return result | {name if self._is_shared(name, x) else f"{name}@{self._shard}": x for name, x in state.items()}
 
     def flatten(self, sharded: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the runner's state from the result of `export`, or raise a `UsageError` if it is another shard's."""
+        """Convert `sharded`, a dictionary that `export` returned, back to the strategy's flat tensors on this rank.
+
+        Raise a `UsageError` if it was saved for another shard of the model.
+        """
         state = {name.removesuffix(f"@{self._shard}"): to_local(x) for name, x in sharded.items()}
         table = self._take_own_rows(sharded)
         del state[_TABLE]
@@ -100,7 +111,10 @@ class ShardedState:
         )
 
     def _find_optimizer_state(self) -> dict[str, Tensor]:
-        """Return the parameter to which each per-weight tensor of the outer torch optimizers belongs."""
+        """Map the name of each per-weight state tensor of the strategy's own torch optimizers to its parameter.
+
+        An example is the momentum of DiLoCo's outer optimizer.
+        """
         if not self._built_in:
             return {}
         located = [
@@ -112,7 +126,11 @@ class ShardedState:
         return {name: p for names, p in zip(located, self._flat.parameters, strict=False) for name in names}
 
     def _group_flat_tensors(self, state: Mapping[str, Tensor]) -> dict[str, list[str]]:
-        """Return the names of the tensors with a value per weight. Fragments of one such tensor form a group."""
+        """Return the names of the tensors in `state` that hold one value per model weight, in groups.
+
+        A strategy may store such a tensor in several numbered fragments. Each group lists the fragments of one tensor
+        in order, under their common name.
+        """
         groups: dict[str, list[str]] = {}
         weights = self._flat.weights
         per_weight = get_roles(self._runner.task).list_names("global weights", "residual", "pending update")

@@ -26,7 +26,10 @@ def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bo
 
 
 def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
-    """Return the result of `collect_state` in the form from which a successor of `task` starts."""
+    """Convert a saved `state` from `collect_state` to the `TaskState` from which the strategy restarts.
+
+    `task` is the strategy's current task, which provides the dtype of the weights and the connection to other sites.
+    """
     steps = int(state["steps"])
     # Earlier releases kept the outer optimizer of a half-precision module in that precision.
     half = torch.float16, torch.bfloat16
@@ -39,7 +42,10 @@ def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
 def check_state(
     state: Mapping[str, Tensor], current: Mapping[str, Tensor], task: UserLoopTask, *, built_in: bool
 ) -> None:
-    """Raise a `UsageError` unless the saved `state` has the entries and shapes of the `current` state of `task`."""
+    """Raise a `UsageError` unless the saved `state` has the same entries and shapes as the `current` state.
+
+    Extra entries are an error only if the strategy is `built_in`, that is, one of Anabranch's own.
+    """
     optional: tuple[str, ...] = (EDITS, CORRECTION, MEMBERSHIP)
     expected = {name: x for name, x in current.items() if not name.startswith((*optional, "optimizer."))}
     mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]

@@ -1,7 +1,7 @@
-"""The flags that the ranks of `spread` exchange before the strategy communicates.
+"""The status flags that the ranks of `spread` exchange before the strategy communicates.
 
-They tell whether all ranks are at the same step, and what the user's code has done on each: loading weights, freezing
-parameters, changing buffers. One allreduce takes the maximum of each flag.
+The flags are a few integers. They tell whether all ranks are at the same step, and whether the user's code has loaded
+weights, frozen parameters or changed buffers on any rank. One allreduce takes the maximum of each flag.
 """
 
 from dataclasses import dataclass, field
@@ -33,12 +33,12 @@ def is_check_step(step: int) -> bool:
 
 @dataclass(frozen=True)
 class GroupStatus:
-    """What the user's code has done to the module on all ranks together.
+    """A summary over all ranks of whether the user's code has replaced weights, changed buffers or frozen parameters.
 
     Attributes:
-        any_loaded: Whether any rank has replaced its weights.
+        any_loaded: Whether the user's code has overwritten the weights on any rank, by any means.
         all_loaded: Whether every rank has replaced its weights or called `load_state_dict`.
-        announced: Whether any rank has replaced its weights with `load_state_dict`.
+        announced: Whether any rank has overwritten its weights by calling the module's `load_state_dict`.
         buffers_changed: Whether any rank has changed a buffer that must be broadcast.
         frozen: Indices of the parameters that are frozen on all ranks.
     """
@@ -51,18 +51,20 @@ class GroupStatus:
 
 
 class StatusMessage(NamedTuple):
-    """The flags of one rank. After the allreduce, each one is true if it was on any rank.
+    """One rank's report of its current step and of what the user's code has done to the module.
+
+    The ranks combine their reports with an allreduce, after which each Boolean is true if it was true on any rank.
 
     Attributes:
-        positions: The lowest and the highest position in training: twice the step, plus 1 once the loop has ended.
+        positions: The lowest and the highest position in training: twice the step, plus 1 once training has ended.
         optimizers: The lowest and the highest index of the optimizer that is stepping.
-        loaded: Whether the weights were replaced.
+        loaded: Whether the user's code has overwritten the weights.
         announced: Whether `load_state_dict` was called.
-        unloaded: Whether neither of those has happened.
+        unloaded: Whether both `loaded` and `announced` are false.
         overflow: Whether a `GradScaler` has found a gradient that is not finite.
         buffers_changed: Whether a buffer must be broadcast.
         sent_early: Whether gradients were sent during the backward pass.
-        stale: Whether those gradients are of no use.
+        stale: Whether the gradients that were sent early are outdated and must be discarded.
         used: Whether each parameter has a gradient.
         trained: Whether each parameter is not frozen.
     """
@@ -85,7 +87,10 @@ class StatusMessage(NamedTuple):
         return {index for index, is_trained in enumerate(self.trained) if not is_trained}
 
     def pack(self, parameters: int) -> Tensor:
-        """Return the message as integers, padded to the length that it would have for that many `parameters`."""
+        """Return the message as an integer tensor for an allreduce that takes the maximum.
+
+        The tensor is padded to the length that it would have if the number of model parameters were `parameters`.
+        """
         (first, last), (lowest, highest), *flags, used, trained = self
         padding = [False] * 2 * (parameters - len(used))
         # The maximum of a negated number gives its minimum.
@@ -94,7 +99,10 @@ class StatusMessage(NamedTuple):
 
     @classmethod
     def unpack(cls, packed: Tensor, parameters: int) -> "StatusMessage":
-        """Return the message from the result of `pack`. `parameters` is their number without the padding."""
+        """Rebuild a message from the tensor that `pack` returned.
+
+        `parameters` is the number of model parameters that the message describes, without the padding.
+        """
         last, negated_first, highest, negated_lowest, *rest = packed.tolist()
         loaded, announced, unloaded, overflow, buffers_changed, sent_early, stale, *masks = map(bool, rest)
         return cls(
@@ -113,15 +121,17 @@ class StatusMessage(NamedTuple):
 
 
 class StatusExchange:
-    """The exchange of the flags for the parameters `flat` of optimizer `number`.
+    """An allreduce in which the ranks compare their steps and report weights that the user has replaced or frozen.
 
-    New weights and frozen parameters take effect only if all ranks report them. So on a long link, a rank that has
-    nothing to report need not wait for the flags. The rank that has, or that is out of step, raises any error.
+    It covers the parameters in `flat`, which belong to the optimizer with index `number`. Replaced weights and frozen
+    parameters take effect only if all ranks report them. So on a slow link between distant sites, a rank with nothing
+    to report need not wait for the result. Any error is then raised by a rank that reports a change or is at another
+    step.
 
     Attributes:
         result: The status of the current step, or None if it has not been exchanged yet.
         shared_frozen: Indices of the frozen parameters that are known to be equal on all ranks.
-        may_skip_wait: Whether a rank with nothing to report continues without waiting for the flags.
+        may_skip_wait: Whether a rank with nothing to report continues without waiting for the allreduce.
     """
 
     def __init__(
@@ -146,16 +156,18 @@ class StatusExchange:
         self.may_skip_wait = False
 
     def reset(self) -> None:
-        """Forget the last result, so that the next call of `sync` exchanges the flags again."""
+        """Discard the cached status of the ranks, so that the next call of `sync` communicates again."""
         self.result = None
 
     def sync(
         self, edits: WeightEditDetector, steps: int, *, loading: bool = False, for_gradient: bool = False
     ) -> GroupStatus:
-        """Return the status of all ranks after `steps` steps. Collective, unless there is a `result` already.
+        """Check that all ranks are at the same step, and return what the user's code has changed on them.
+
+        The call is collective. Its result is cached until `reset` is called.
 
         Args:
-            edits: The weight edits of this rank.
+            edits: The detector that knows whether the user's code has overwritten this rank's weights.
             steps: Number of steps so far, which must be equal on all ranks.
             loading: Whether this rank is about to load a checkpoint, which all ranks must do together.
             for_gradient: Whether the strategy is about to read the gradients.
@@ -187,7 +199,11 @@ class StatusExchange:
     def _describe_replica(
         self, edits: WeightEditDetector, steps: int, *, loading: bool, for_gradient: bool
     ) -> StatusMessage:
-        """Return the flags of this rank. The shards of a module act as one rank, so that all get the same answer."""
+        """Return this rank's report of its step and of the changes that the user's code has made to the module.
+
+        Ranks that hold shards of the same module merge their reports, so that all of them return the same one. The
+        arguments are those of `sync`.
+        """
         count = len(self._flat.parameters)
         position = _LOADING if loading else 2 * (steps % _MAX_POSITION) + self._loop.finishing
         buffers_changed = self._buffers.has_changes(steps + 1, compares_values=is_check_step(steps + 1))
@@ -215,7 +231,12 @@ class StatusExchange:
         return message._replace(announced=edits.loaded and edits.announced, unloaded=unloaded)
 
     def _apply(self, combined: StatusMessage) -> GroupStatus:
-        """Check that the ranks are at the same step, and give the loop the `combined` flags of all ranks."""
+        """Turn `combined`, the merged report of all ranks, into a `GroupStatus`.
+
+        Raise a `UsageError` if the ranks are at different steps. Otherwise also record which parameters have a gradient
+        on any rank and whether any gradient has overflowed, and accept or discard gradients that were sent during the
+        backward pass.
+        """
         first, last = combined.positions
         lowest, highest = combined.optimizers
         if first == _LOADING != last:

@@ -17,14 +17,16 @@ _ROUNDING = 1e-6  # a relative change that is not an edit, such as that from mer
 
 
 class _SwappedWeights(NamedTuple):
-    """Host copies of a rank's own weights [P], and of the synchronized ones that the module has in their place."""
+    """Flat CPU copies of a rank's own weights and of the synchronized weights that temporarily replace them."""
 
     local: Tensor
     synchronized: Tensor
 
 
 class SynchronizedWeights:
-    """A switch between this rank's own values of the parameters `flat` and the values that all `replicas` share.
+    """A helper that temporarily replaces this rank's own weights with weights that are equal on all ranks.
+
+    It implements `Spread.synchronized` for the parameters in `flat`. `replicas` connects the ranks.
 
     Attributes:
         is_active: Whether the module has the synchronized weights.
@@ -37,9 +39,10 @@ class SynchronizedWeights:
         self.is_active = False
 
     def swap_in(self, task: UserLoopTask, status: GroupStatus) -> None:
-        """Give the module the weights with which the strategy of `task` would end now. Collective.
+        """Give the module the weights that all ranks would share if training ended now. Collective.
 
-        If `status` shows that all ranks have loaded weights, the module gets the mean of those.
+        The strategy that runs on `task` computes them. If it cannot, or if `status` shows that the user has loaded new
+        weights on all ranks, the module gets the mean of the ranks' weights.
         """
         self.is_active = True
         weights = self._flat.weights
@@ -57,10 +60,11 @@ class SynchronizedWeights:
             self._flat.push()
 
     def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> bool:
-        """Give the module this rank's own weights back, and return False.
+        """Restore this rank's own weights, unless the user has edited the synchronized weights that replaced them.
 
-        If the user has changed the synchronized weights, keep those, record that in `edits`, and return True. This is
-        collective among the shards of a module, unless the rank is `alone` because it has raised an exception.
+        Return whether the user has. Edited weights stay in the module, and the edit is recorded in `edits`. The call is
+        collective among the ranks that shard the module. A rank that has raised an exception passes `alone=True` to
+        skip the communication.
         """
         swapped = self._swapped
         self._swapped = None
@@ -76,7 +80,10 @@ class SynchronizedWeights:
 
     @contextmanager
     def swapped_out(self, edits: WeightEditDetector) -> Iterator[None]:
-        """Do what `swap_out` does, but only for the duration of the context, and without communicating."""
+        """Put this rank's own weights back into the module for the duration of the context, without communicating.
+
+        If the user has edited the synchronized weights, they stay in the module, and the edit is recorded in `edits`.
+        """
         if self._swapped is None:
             yield
         elif self._differs_from(self._swapped.synchronized):
@@ -90,7 +97,7 @@ class SynchronizedWeights:
                 self._replace_weights(synchronized)
 
     def _differs_from(self, weights: Tensor) -> bool:
-        """Return whether any parameter differs from its part of `weights` [P] by more than rounding errors."""
+        """Return whether the module's parameters differ from the flat tensor `weights` by more than rounding errors."""
         self._flat.pull(freeze=False)
         parameters = self._flat.parameters
         return any(
@@ -99,7 +106,7 @@ class SynchronizedWeights:
         )
 
     def _replace_weights(self, weights: Tensor) -> Tensor:
-        """Put `weights` [P] into the module, and return a host copy of the weights that it had."""
+        """Copy the flat tensor `weights` into the module, and return a CPU copy of the module's previous weights."""
         self._flat.pull(freeze=False)
         previous = copy_to_host(self._flat.weights)
         self._flat.weights.copy_(weights)

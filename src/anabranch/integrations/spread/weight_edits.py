@@ -48,7 +48,10 @@ class WeightEditDetector:
 
     @property
     def loaded(self) -> bool:
-        """Whether weights have been replaced since the last `clear`. Only reading this waits for the device."""
+        """Whether the user's code was found to have overwritten the weights since the last call of `clear`.
+
+        The comparison runs asynchronously on the device, and reading this property waits for its result.
+        """
         self._loaded = bool(self._loaded)
         return self._loaded
 
@@ -61,7 +64,10 @@ class WeightEditDetector:
         self._sample = self._read_sample()
 
     def record_step(self) -> None:
-        """Calibrate edit detection: a weight change far above this optimizer step's will count as a user edit."""
+        """Set the detection threshold to a multiple of the largest weight change in the latest optimizer step.
+
+        A later change above the threshold counts as an edit by the user.
+        """
         self._threshold = _JUMP_FACTOR * self._find_largest_change()
 
     def record_exchange(self) -> None:

@@ -61,7 +61,11 @@ class BufferBroadcast:
         self._record()
 
     def has_changes(self, step: int, *, compares_values: bool) -> bool:
-        """Return whether this rank may have changed a buffer since the last broadcast. `step` counts from 1."""
+        """Return whether this rank may have changed a buffer since the last broadcast.
+
+        `step` is the number of the current optimizer step, counted from 1. With `compares_values`, hashes of the
+        buffers are compared too, which detects writes through `.data`.
+        """
         if not self.enabled or self._has_hidden_writes or self._list_versions() != self._versions:
             return self.enabled
         if compares_values and self._hashes:
@@ -218,7 +222,11 @@ class NoSyncHook:
         return type(self), (nn.Module(), ExitStack())
 
     def _disable_replicate(self, module: nn.Module) -> None:
-        """Handle torch's `replicate`, which creates a hidden wrapper and enables it in every forward pass."""
+        """Turn off DDP's gradient averaging if torch's composable `replicate` API was applied to `module`.
+
+        `replicate` creates a hidden DDP wrapper and re-enables it in every forward pass, so `no_sync` is not enough. A
+        wrapper that averages only inside one site is left alone.
+        """
         wrapper = find_hidden_ddp(module)
         if wrapper is not None and self._should_disable(wrapper):
             was_enabled = set_hidden_ddp_sync(module, enabled=False)
