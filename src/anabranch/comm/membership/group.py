@@ -194,7 +194,7 @@ def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor
     """Receive the step count and the tensors that `send_state` sends. Refuse a state larger than `max_bytes`."""
     steps, length = link.gather_small(torch.zeros(2, dtype=torch.int64, device="cpu"))[0].tolist()
     if steps < 0 or not 0 < length <= _MAX_HEADER_BYTES:
-        raise _make_refusal(f"a list of {length:,} bytes at step {steps:,}")
+        raise _make_refusal(f"a message with an invalid header size ({length:,} bytes) or step ({steps:,})")
     link.irecv(header := torch.empty(length, dtype=torch.uint8, device="cpu"), 0).wait()
     try:
         entries = json.loads(header.numpy().tobytes()).items()
