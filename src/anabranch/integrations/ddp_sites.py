@@ -71,7 +71,10 @@ class DDPSite:
 
     @torch.no_grad()
     def share_module(self, module: nn.Module) -> None:
-        """Give all ranks the module of the site's first rank, and report it if their weights differed."""
+        """Copy the buffers of `module` from the site's first rank to its other ranks.
+
+        If their weights differ, copy those too, and warn the user.
+        """
         with _connect(self.group) as comm:
             if differing := find_differences(comm, dict(module.named_parameters())):
                 notice(

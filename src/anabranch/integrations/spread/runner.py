@@ -327,7 +327,10 @@ class Runner:
             self._end_step()
 
     def _begin_step(self, *, overflow: bool = False) -> None:
-        """Before the user's optimizer step, run the strategy until it is about to update the weights."""
+        """Before the user's optimizer step, run the strategy until it is about to update the weights.
+
+        `overflow` tells whether a `GradScaler` has found a gradient that is not finite on this rank.
+        """
         if self.synchronized.is_active:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         check_parameters(self._setup.module, self._optimizers, self._known_ids, has_loaded=self.edits.announced)

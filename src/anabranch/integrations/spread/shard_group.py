@@ -77,7 +77,7 @@ class ShardGroup:
         }
 
     def allreduce(self, x: Tensor, op: Op) -> None:
-        """Reduce the CPU tensor `x` along every dimension of the meshes. Collective."""
+        """Reduce the CPU tensor `x` in place over all ranks that hold a shard of the module. Collective."""
         for comm, stack in self._sessions:
             with _raising_cause(stack):
                 comm.allreduce(x, op)

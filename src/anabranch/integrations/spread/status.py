@@ -121,12 +121,11 @@ class StatusMessage(NamedTuple):
 
 
 class StatusExchange:
-    """An allreduce in which the ranks compare their steps and report weights that the user has replaced or frozen.
+    """An allreduce of a few flags, by which the ranks check their step and learn of the user's changes to the module.
 
-    It covers the parameters in `flat`, which belong to the optimizer with index `number`. Replaced weights and frozen
-    parameters take effect only if all ranks report them. So on a slow link between distant sites, a rank with nothing
-    to report need not wait for the result. Any error is then raised by a rank that reports a change or is at another
-    step.
+    `flat` holds the parameters of the optimizer with index `number`. On a high-latency link, a rank that has no change
+    to report sends its flags without waiting for the result. That is safe, because a change takes effect only if all
+    ranks report it. Ranks that do wait raise a `UsageError` if the flags show a mismatch.
 
     Attributes:
         result: The status of the current step, or None if it has not been exchanged yet.

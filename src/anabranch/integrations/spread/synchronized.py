@@ -60,11 +60,10 @@ class SynchronizedWeights:
             self._flat.push()
 
     def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> bool:
-        """Restore this rank's own weights, unless the user has edited the synchronized weights that replaced them.
+        """Restore this rank's own weights, and return whether the user's edits have prevented that.
 
-        Return whether the user has. Edited weights stay in the module, and the edit is recorded in `edits`. The call is
-        collective among the ranks that shard the module. A rank that has raised an exception passes `alone=True` to
-        skip the communication.
+        If the user has changed the synchronized weights, the module keeps them, and `edits` records the change. This is
+        collective among the shards of a module, unless the rank is `alone` because it has raised an exception.
         """
         swapped = self._swapped
         self._swapped = None
