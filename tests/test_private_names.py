@@ -21,7 +21,7 @@ from anabranch.utils import torch_compat
 ROOT = Path(anabranch.__file__).parent
 CONFINED = {"utils/torch_compat.py", "integrations/compat.py", "utils/copy_on_write.py", "distributed/work.py"}
 DOCUMENTED = {"_replace", "_asdict", "_exit", "_getframe", "_thread"}  # by Python
-OTHER_OWNERS = {  # NumPy, Numba, or another module of ours
+OTHER_OWNERS = {  # NumPy, Numba, or another module of Anabranch
     "data/formats/arrays/torch_files.py": {"_reconstruct"},
     "data/program/conversion.py": {"_mmap"},
     "estimators/dbn.py": {"_from_rbm"},

@@ -37,6 +37,7 @@ PLANNED = {  # by what takes most of the memory
     "recomputed activations": ("hidden=64,vocabulary=256", 64, "full", "bf16-mixed"),
     "logits": ("hidden=32,vocabulary=8192", 16, "none", "bf16-mixed"),
     "chunks of logits": ("hidden=32,vocabulary=8192", 96, "none", "bf16-mixed"),
+    "chunks of float32 logits": ("hidden=32,vocabulary=8192", 96, "none", "float32"),
 }
 CODECS = ["bf16", "int8", "fp4", "1bit", "topk:0.1", "powersgd:2"]
 
@@ -267,7 +268,7 @@ def planned_memory():
         job = {"gpus": 2, "workers": 1, "global_batch": 4 * microbatch, "microbatch": microbatch, "steps": 3}
         plan = anabranch.plan(model, "h100", strategies="diloco", recompute=recompute, dtype=dtype, curves=False, **job)
         text = Path(sys.argv[1], f"text-{RANK}.txt")
-        text.write_text("A river that leaves the main stream and joins it again is an anabranch. " * 100)
+        text.write_text("A river that leaves the main stream and joins it again is an anabranch. " * 120)
         settings = {"batch_size": 2 * microbatch, "accumulate": 2, "max_steps": 3, "recompute": recompute == "full"}
         settings |= {"model_parallel": 2, "parallelism": "fsdp", "device": "cuda", "backend": "torch", "dtype": dtype}
         gc.collect()

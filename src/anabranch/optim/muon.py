@@ -27,7 +27,7 @@ from anabranch.optim.settings import RuleSettings
 
 _MOMENTUM = 0.95
 _ITERATIONS, _EPSILON = 5, 1e-7
-_GRAM_ITERATIONS = 2, 3  # A Gram matrix squares the rounding errors' effect, so it is computed afresh in between.
+_GRAM_ITERATIONS = 2, 3  # Rounding errors grow in a Gram matrix, so it is computed again in between.
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 _ADAMW_RMS = 0.2
 

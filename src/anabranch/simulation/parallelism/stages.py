@@ -206,7 +206,8 @@ class Splitter:
         if layer.logits:
             chunks, logits = layout.loss_chunks, min(saved, layer.logits * layout.value_bytes)
             saved -= logits * (1 - 1 / chunks)
-            transient += (_LOSS_BYTES + 2 * is_cast) * layer.logits / chunks
+            if chunks == 1 or layout.value_bytes < 4:  # A chunk in float32 becomes its gradient in place.
+                transient += (_LOSS_BYTES + 2 * is_cast) * layer.logits / chunks
         return Shard(
             parameters,
             trainable,

@@ -1,1 +1,1 @@
-"""What a strategy runs on: its task, with the batches, the stopping criterion and the state for checkpoints."""
+"""The task on which a strategy runs, with its batches, its stopping criterion and its state for checkpoints."""
