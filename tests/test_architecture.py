@@ -112,7 +112,7 @@ def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
         ours = {name.removeprefix("anabranch.") for name in loaded if name.startswith("anabranch.")}
         assert {name for name in ours if name.partition(".")[0] not in CORE} <= allowed
         assert "strategies.diloco" in ours
-        assert len(ours) + 1 <= 194
+        assert len(ours) + 1 <= 193
         assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
 
 

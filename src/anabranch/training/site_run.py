@@ -24,7 +24,7 @@ from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.registry.declaration import exchange_of
-from anabranch.strategies.runtime.task import keep_last_edits
+from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy
 from anabranch.training.callbacks.progress import Display
@@ -100,7 +100,7 @@ class SiteRun:
 
             def run_strategy() -> None:
                 nonlocal strategy
-                sites.attach(task)
+                sites.attach(task, get_roles(task))
                 if shares_outer:
                     strategy = self._adopt_outer_settings(strategy, task)
                 for _ in iter_steps(strategy, task, comm):

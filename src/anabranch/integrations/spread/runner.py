@@ -44,6 +44,7 @@ from anabranch.integrations.spread.wrappers import check_same_weights, has_newly
 from anabranch.strategies import Strategy, TaskState
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.task import get_roles
 from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import to_local
@@ -244,7 +245,7 @@ class Runner:
                 pass
 
         if self._setup.elastic_group:
-            self._setup.elastic_group.attach(task)
+            self._setup.elastic_group.attach(task, get_roles(task))
         self._resume = make_resumable(run)
         self._switch()
         self.flat.push()

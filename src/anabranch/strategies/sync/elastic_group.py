@@ -26,8 +26,7 @@ from anabranch.errors import DivergedError
 from anabranch.objectives.base import is_all_finite
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
-from anabranch.strategies.runtime.roles import UPDATE_ARRIVED
-from anabranch.strategies.runtime.task import get_roles
+from anabranch.strategies.runtime.roles import UPDATE_ARRIVED, TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import to_local
@@ -73,13 +72,16 @@ class ElasticGroup:
         self._has_new_round = False
         self._not_finite = 0
 
-    def attach(self, task: Any) -> None:
-        """Make `task` train with the other sites. If it was restored, the site now holds that state."""
+    def attach(self, task: Any, roles: TensorRoles) -> None:
+        """Make `task` train with the other sites. If it was restored, the site now holds that state.
+
+        `roles` are those that its strategy will declare for the saved tensors.
+        """
         self._task = task
         self._phase = REGULAR
         self._first_step = task.steps
         task.sites = self
-        self._roles = get_roles(task)
+        self._roles = roles
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         self.membership.protocol.position = Position(*self._position.flatten().tolist())
         own_bytes = _MAX_STATE_SIZES * task.objective.weights.nbytes + sum(x.nbytes for x in self._get_buffers())
