@@ -1,4 +1,4 @@
-"""Shared code of the callbacks: the life cycle of `spread`, and each rank's part of a checkpoint."""
+"""Code that the Lightning and transformers callbacks share: starting and ending `spread`, and checkpointing."""
 
 import functools
 import json
@@ -63,7 +63,11 @@ class Settings:
 
 
 class Attachment:
-    """A strategy that is attached to a framework's trainer for one training run. Construction is collective.
+    """The link between a Lightning or transformers trainer and a distributed strategy, for one training run.
+
+    It calls `anabranch.spread`, patches the trainer, and saves and restores each rank's state. A site is a group of
+    ranks that trains one copy of the model with DDP, while the strategy synchronizes the sites. Construction is
+    collective.
 
     Args:
         settings: The arguments of the callback.
@@ -75,10 +79,11 @@ class Attachment:
         steps_per_epoch: The number of optimizer steps in an epoch, if the framework knows it.
 
     Attributes:
-        replica: The result of `spread`.
-        site: This rank's site, or None if every rank is a worker of its own.
-        is_site: Whether the framework's ranks are one site of a job that meets at a store, or survives failures.
-        rank: The number of this rank among those of all sites.
+        replica: The `Spread` handle that `anabranch.spread` has returned.
+        site: The ranks with which this rank runs DDP, if the user's `process_group` defines such groups, or else None.
+        is_site: Whether training is fault-tolerant, because the user passed `store`, `join` or `survive`. All ranks of
+            this trainer then act as one worker of a larger job.
+        rank: The rank of this process in the trainer, which selects its state in a checkpoint.
         undo: Callbacks that undo changes to the trainer when training ends.
         is_active: Whether training has neither finished nor failed.
         before_finishing: A collective function that `finish` calls while the ranks are still connected.
@@ -140,7 +145,7 @@ class Attachment:
             part.require_forward_param_sync = False  # keeps the buffers that each rank restores
 
     def connect(self) -> AbstractContextManager[Communicator]:
-        """Return a context with the communicator of all ranks of all sites. Collective."""
+        """Return a context manager that yields a communicator over all ranks of the trainer. Collective."""
         if self._is_group:
             return connect_all_sites()
         if self.is_site:
@@ -151,9 +156,9 @@ class Attachment:
 
     @contextmanager
     def synchronized(self) -> Iterator[None]:
-        """Give all ranks the synchronized model inside the context, as `Spread.synchronized` does. Collective.
+        """Give all ranks the same model weights inside the context, for evaluation or saving. Collective.
 
-        With DDP inside each site, the ranks of a site first get the same buffers.
+        Each rank gets its own weights back afterwards. Ranks that run DDP together first get the same buffers.
         """
         if self.site and self.is_active:
             self.site.share_buffers()
@@ -161,7 +166,10 @@ class Attachment:
             yield
 
     def replace(self, owner: object, name: str, value: object, undo: ExitStack | None = None) -> None:
-        """Set an attribute of `owner` until training ends, or until `undo` is closed."""
+        """Set the attribute `name` of `owner` to `value`, and restore it when training ends.
+
+        If the exit stack `undo` is given, the attribute is restored when that stack closes instead.
+        """
         undo = undo or self.undo
         if name in vars(owner):
             undo.callback(setattr, owner, name, vars(owner)[name])
@@ -176,7 +184,10 @@ class Attachment:
         context: Callable[[], AbstractContextManager[object]],
         undo: ExitStack | None = None,
     ) -> None:
-        """Run each call of a method of `owner` inside `context()`, until training ends or `undo` is closed."""
+        """Patch the method `name` of `owner` so that each call runs inside `with context():`.
+
+        The patch is removed when the exit stack `undo` closes, or by default when training ends.
+        """
         method = getattr(owner, name)
 
         @functools.wraps(method)
@@ -187,10 +198,10 @@ class Attachment:
         self.replace(owner, name, wrapped, undo)
 
     def finish(self, *, keep_state: bool = False) -> None:
-        """Synchronize the ranks a last time, and detach from the trainer. Collective.
+        """Synchronize the weights of all ranks a last time, and remove the patches from the trainer. Collective.
 
-        With `keep_state`, the strategy's state from before that synchronization is retained for `serialize`. A
-        checkpoint that is saved after training can then resume in the middle of a round.
+        With `keep_state`, the strategy's state from before that synchronization is kept for `serialize`. A checkpoint
+        that is saved after training can then resume as if training had not stopped.
         """
         if not self.is_active:
             return
@@ -207,10 +218,10 @@ class Attachment:
             self._final_checksums = self._compute_checksums()
 
     def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
-        """Patch the method `name` of `owner`, which runs the trainer's end-of-training hooks, to call `finish` first.
+        """Patch the trainer's end-of-training method, `name` of `owner`, to synchronize the ranks a last time first.
 
-        Such a hook may replace each rank's weights with that rank's moving average. So after the method, the ranks
-        average any parameters that differ. `keep_state` is passed to `finish`.
+        That method runs hooks, which may replace each rank's weights with its own moving average. So afterwards the
+        ranks average any parameters that differ. With `keep_state`, the strategy's state is kept for later checkpoints.
         """
 
         @contextmanager
@@ -255,7 +266,7 @@ class Attachment:
 
     @property
     def has_state(self) -> bool:
-        """Whether the strategy has a state to save: training is running, or it ended with `keep_state`."""
+        """Whether the strategy's state can be saved: training is running, or `finish(keep_state=True)` ended it."""
         return self.is_active or self._final_state is not None
 
     def serialize(self) -> bytes:
@@ -315,7 +326,10 @@ class Attachment:
             raise
 
     def _parse(self, content: bytes | None) -> tuple[dict[str, Tensor], dict[str, Any], str]:
-        """Return the tensors and the header in `content`, and the reason why they cannot be used, if any."""
+        """Decode a rank's saved state from the safetensors bytes `content`, and return (tensors, header, problem).
+
+        `problem` says why this run cannot resume from the state, and is empty if it can.
+        """
         rank = self.rank
         size = self._size
         if content is None:
@@ -376,24 +390,31 @@ class Attachment:
 
 
 def names_sites(options: Mapping[str, Any]) -> bool:
-    """Return whether the `options` of `spread` make the trainer one site of a job whose sites may fail and join."""
+    """Return whether the keyword arguments `options` for `spread` ask for fault-tolerant training.
+
+    They do if they set `store`, `join` or `survive`.
+    """
     return options.get("store") is not None or options.get("join") is not None or bool(options.get("survive"))
 
 
 def _find_site_group(
     options: Mapping[str, Any], size: int, wrappers: Sequence[DistributedDataParallel]
 ) -> dict[str, Any]:
-    """Return the `process_group` keyword argument with which `spread` treats the trainer's `size` ranks as one site.
+    """Return the `process_group` keyword that makes `spread` treat the trainer's `size` ranks as a single worker.
 
-    The group comes from the trainer's DDP `wrappers`, and the result is empty without DDP. Raise a `UsageError` if the
-    user's `options` for `spread` conflict with such a site.
+    The group is that of the trainer's DDP `wrappers`, and the result is empty without DDP. Raise a `UsageError` if the
+    user's `options` for `spread` set `process_group`, or set `survive` with several ranks.
     """
     if options.get("process_group") is not None:
-        raise UsageError("With store or survive, all ranks of the trainer form one site. Remove process_group.")
+        raise UsageError(
+            "process_group cannot be combined with store or survive, with which all ranks of the trainer form one site "
+            "(a single worker of the job). Remove process_group."
+        )
     if size > 1 and options.get("survive"):
         raise UsageError(
-            "The trainer cannot survive the loss of one of its own ranks, because it gathers its logs from all. Start "
-            "a trainer for each site, and connect them with store= in place of survive."
+            f"survive=True does not work with a trainer of {size} ranks. The trainer cannot survive the loss of one of "
+            "its own ranks, because it gathers logs from all of them. Start a separate trainer for each machine or "
+            "cluster, and connect them with store='HOST:PORT' instead of survive."
         )
     return {"process_group": wrappers[0].process_group} if size > 1 and wrappers else {}
 

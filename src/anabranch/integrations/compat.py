@@ -28,9 +28,9 @@ def get_inverse_scale(scaler: Any) -> Tensor:
 
 
 def unscale_gradients(scaler: Any, optimizer: Optimizer, *, allow_float16: bool) -> bool:
-    """Unscale the gradients of `optimizer` unless that has been done, and return whether any is not finite.
+    """Unscale the gradients of `optimizer` with `scaler` unless already done, and return whether any is inf or NaN.
 
-    The public `unscale_` fails when it is called twice, rejects float16 gradients, and does not return what it found.
+    Unlike the public `GradScaler.unscale_`, this may be called twice, and accepts float16 gradients if `allow_float16`.
     """
     state = scaler._per_optimizer_states[id(optimizer)]
     if state["stage"] is OptState.READY:
@@ -57,7 +57,7 @@ def get_running_ddp() -> DistributedDataParallel | None:
 
 
 def find_hidden_ddp(module: nn.Module) -> DistributedDataParallel | None:
-    """Return the DDP wrapper that torch's `replicate` keeps for `module`, or None. That whole API is private."""
+    """Return the internal DDP wrapper that torch's composable `replicate(module)` has created, or None without one."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     if composable is None or not isinstance(module, composable.DDP):
         return None
@@ -79,7 +79,10 @@ def set_hidden_ddp_sync(module: nn.Module, *, enabled: bool) -> bool:
 
 
 def awaits_static_graph(wrapper: DistributedDataParallel) -> bool:
-    """Return whether `wrapper` has yet to record a static graph, in a backward pass that ignores `no_sync`."""
+    """Return whether the DDP `wrapper` has `static_graph=True` and has not yet run its first backward pass.
+
+    That pass averages the gradients even under `no_sync`.
+    """
     return bool(wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued)
 
 

@@ -1,4 +1,4 @@
-"""Sites in a framework's trainer: DDP runs inside each site, and the strategy between the sites.
+"""Two-level training in a framework's trainer: DDP inside each site (a group of ranks), and a strategy between them.
 
 The user's process group joins the ranks at the same position in each site. So site k consists of the k-th rank of every
 such group.
@@ -36,7 +36,9 @@ _REMEDY = (
 
 @dataclass(frozen=True)
 class DDPSite:
-    """A site: the ranks that DDP joins into one worker of the strategy. All methods are collective.
+    """A site: a group of ranks that train one model copy together with DDP. All methods are collective.
+
+    The distributed strategy, such as DiLoCo, treats each site as a single worker.
 
     Attributes:
         group: The process group of the site's ranks.
@@ -50,7 +52,7 @@ class DDPSite:
 
     @contextmanager
     def confining_ddp(self) -> Iterator[None]:
-        """Make DDP average the gradients and broadcast the buffers only inside the site."""
+        """Inside the context, make DDP communicate only within this site's process group instead of over all ranks."""
         with ExitStack() as undo:
             wrapper: Any
             for wrapper in self.wrappers if len(self.layout) > 1 else ():
@@ -117,10 +119,10 @@ class DDPSite:
 
 
 def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDataParallel]) -> DDPSite | None:
-    """Return the site of this rank, that is, the ranks with which it runs DDP. Collective.
+    """Split the trainer's ranks into sites, groups that each run DDP internally, and return this rank's. Collective.
 
     `process_group` has one rank of each site, `size` is the trainer's number of ranks, and `wrappers` are its DDP
-    wrappers. Return None if each rank is a separate worker of the strategy.
+    wrappers. Return None if every site would have only one rank.
     """
     if size == 1 or size != count_process_group_ranks():
         return None
@@ -150,7 +152,7 @@ def find_site(process_group: object, size: int, wrappers: Sequence[DistributedDa
 
 
 def arrange_sites(groups: Sequence[Sequence[int] | None]) -> list[list[int]]:
-    """Return the list of ranks of each site. Site k consists of the k-th member of every process group.
+    """Return the ranks of each site (a group that runs DDP). Site k has the k-th member of every process group.
 
     `groups[r]` lists the members of the process group that rank r has passed, or is None if it has no valid group.
     """
@@ -169,14 +171,17 @@ def arrange_sites(groups: Sequence[Sequence[int] | None]) -> list[list[int]]:
 
 
 def describe_sites(layout: Sequence[Sequence[int]] | None) -> str:
-    """Return the `layout` of ranks in words, such as "2 site(s) of 2 ranks (the first has [0, 1])"."""
+    """Describe `layout`, the ranks of each DDP group, as in "2 site(s) of 2 ranks (the first has [0, 1])"."""
     if layout is None:
         return "one worker per rank"
     return f"{len(layout)} site(s) of {len(layout[0])} ranks (the first has {list(layout[0])})"
 
 
 def connect_all_sites() -> AbstractContextManager[Communicator]:
-    """Return a context that connects all ranks of the trainer, and raises an error of one rank on all. Collective."""
+    """Return a context manager that yields a communicator over all ranks of the default process group. Collective.
+
+    If one rank raises an error inside the context, the other ranks raise an error too.
+    """
     return _connect(dist.group.WORLD)
 
 

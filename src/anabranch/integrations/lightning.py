@@ -30,13 +30,13 @@ _PIECE_BYTES = 2**22  # NCCL sends only from the GPU, which may have no room for
 
 
 class SpreadCallback(Callback):
-    """A callback that makes Lightning's `Trainer` synchronize its ranks with a strategy instead of DDP.
+    """A callback that makes Lightning's `Trainer` synchronize its ranks with a strategy such as DiLoCo instead of DDP.
 
     Validation and checkpoints use the synchronized model (see `Spread.synchronized`). A checkpoint also holds the state
     of every rank, from which `fit(ckpt_path=...)` continues.
 
     Args:
-        strategy: A strategy in any form, as for `anabranch.spread`.
+        strategy: The name of a strategy, such as "diloco", or a strategy object. See `anabranch.spread`.
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
@@ -79,11 +79,11 @@ class SpreadCallback(Callback):
             self._loaded = checkpoint.get(_KEY, [])
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
-        """Attach the strategy, and restore its state if the trainer resumes."""
+        """Attach the distributed strategy to the optimizers, and restore its state when resuming from a checkpoint."""
         if names_sites(self._settings.options):
             raise UsageError(
-                "Lightning cannot skip to the step of a running job, so it does not support store or survive. Use "
-                "anabranch.spread in your own loop, or the callback for transformers."
+                "The Lightning SpreadCallback does not support store or survive, because Lightning cannot skip to the "
+                "step of a running job. Remove that option, or use anabranch.spread in your own training loop."
             )
         steps = trainer.num_training_batches / trainer.accumulate_grad_batches
         attachment = Attachment(
@@ -121,7 +121,7 @@ class SpreadCallback(Callback):
             self.replica.average_gradients(optimizer, scaler=_get_scaler(trainer))
 
     def on_save_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Add the state of every rank to the checkpoint."""
+        """Add every rank's optimizer and strategy state to `checkpoint`, so that training can resume exactly."""
         if self._attachment and self._attachment.has_state:
             checkpoint[_KEY] = _gather(self._attachment.serialize(), trainer)
         elif self._attachment:

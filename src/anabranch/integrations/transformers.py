@@ -40,7 +40,7 @@ class SpreadCallback(TrainerCallback):
     file `anabranch_state_RANK.safetensors` to every checkpoint, from which `resume_from_checkpoint` continues exactly.
 
     Args:
-        strategy: A strategy in any form, as for `anabranch.spread`.
+        strategy: The name of a strategy, such as "diloco", or a strategy object. See `anabranch.spread`.
         strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
             it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
             checkpoint's model, with a warning.
@@ -68,10 +68,12 @@ class SpreadCallback(TrainerCallback):
         check_not_sharded(objects["model"])
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:
-        """Attach the strategy, and restore its state if the trainer resumes."""
+        """Attach the distributed strategy to the optimizer, and restore its state when resuming from a checkpoint."""
         trainer, checkpoint, trial = _find_training_call()
         if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-            raise UsageError(f"Remove the deepspeed or fsdp option. {SHARDING_REMEDY}")
+            raise UsageError(
+                f"The Trainer has DeepSpeed or FSDP enabled. Remove the deepspeed or fsdp option. {SHARDING_REMEDY}"
+            )
         if self._attachment:  # the trainer does not tell callbacks when training fails
             self._attachment.abort(UsageError("Training was started again before it had ended."))
         loader = objects["train_dataloader"]
@@ -133,12 +135,14 @@ def _find_training_call() -> tuple[Any, str | None, Any]:
 
 
 def _follow_job(attachment: Attachment, trainer: Any) -> None:
-    """Patch `trainer` to skip the steps that the other sites took before this site joined the job.
+    """Patch `trainer`, which may join a distributed job late, to skip the steps that the job has already taken.
 
-    For each skipped step, the trainer drops the batches and advances the learning rate scheduler.
+    `attachment` provides the job's step count. For each skipped step, the trainer drops the batches and advances the
+    learning rate scheduler.
     """
     if not hasattr(trainer, RUN_EPOCH):
-        attachment.abort(error := UsageError("A site of a job needs a newer Trainer. Upgrade transformers."))
+        error = UsageError("SpreadCallback with store or survive needs a newer Trainer. Upgrade transformers.")
+        attachment.abort(error)
         raise error
     run_epoch = getattr(trainer, RUN_EPOCH)
     get_batch_samples = trainer.get_batch_samples
@@ -197,7 +201,10 @@ class _Saving:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
+        """Wrap the trainer's saving of a checkpoint, and first write this rank's strategy state into its folder.
+
+        The module has the same weights on all ranks inside the context.
+        """
         with ExitStack() as stack:
             (self._until_hooks_end or stack).enter_context(self._attachment.synchronized())
             if not self._trainer.args.save_only_model:
@@ -232,9 +239,9 @@ def _counting_local_tokens(args: Any) -> Iterator[None]:
 def _count_site_tokens(
     site: DDPSite, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> tuple[Any, Any]:
-    """Call the trainer's `get_batch_samples`, and return its batches with the token count averaged over `site`.
+    """Call `get_batch_samples`, and return its batches and its token count averaged over the DDP ranks in `site`.
 
-    Each rank divides its loss by that count, so DDP's average over the ranks is the mean loss over the site's tokens.
+    Each rank divides its loss by that count, so DDP's average is the mean loss over the tokens of all those ranks.
     """
     batches, tokens = get_batch_samples(*args, **kwargs)
     return batches, None if tokens is None else site.average(torch.as_tensor(tokens, device=site.wrappers[0].device))
@@ -249,6 +256,9 @@ def _finishing_first(attachment: Attachment) -> Iterator[None]:
 def _clip_average(
     replica: Spread, scaler: Any, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2
 ) -> Tensor:
-    """Unscale and average the gradients, and then clip them, in the order that DDP has."""
+    """Replace `clip_grad_norm_`: unscale the gradients, average them over the ranks, clip them and return their norm.
+
+    Clipping after averaging matches DDP. `replica` does the averaging, and `scaler` is the `GradScaler` or None.
+    """
     replica.average_gradients(scaler=scaler)
     return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)

@@ -1,4 +1,4 @@
-"""Membership of sites that start separately, fail, and join a running job. They meet at a torch key-value store.
+"""Tracking of which sites (machines or clusters that each train a copy of the model) take part in a training job.
 
     member.py         `Membership`: the calls with which training enters a job, runs rounds and admits newcomers
     protocol.py       `RoundProtocol`: one process's decisions in the background, such as when to drop a site

@@ -1,4 +1,4 @@
-"""Gloo connections between the members of a job, and the transfer of a state to a newcomer over them."""
+"""Gloo connections between the sites of a training job, and the transfer of the training state to a joining site."""
 
 import json
 import math
@@ -54,10 +54,11 @@ def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
 
 
 class Connections:
-    """The Gloo connections from this process to the process with the same `site_rank` in each other site.
+    """The Gloo connections from this process to its peers at the other sites (machines or clusters) of a training job.
 
-    `name` identifies the connections in the job. They link `size` sites, and `rank` is the index of this site among
-    them. Another thread may close them at any time, which makes every pending wait raise a `RuntimeError`.
+    The peers are the processes with the same `site_rank`, the rank within a site. There are `size` sites, `rank` is
+    this site's index, and `address` is this process's IP address. Addresses are exchanged through `client`, under the
+    unique `name`. Another thread may close the connections, which makes every pending wait raise a `RuntimeError`.
 
     Attributes:
         active_at: The time at which a transfer last completed.
@@ -94,7 +95,7 @@ class Connections:
         return self._link
 
     def close(self) -> None:
-        """Close the connections."""
+        """Close the Gloo connections to the other sites, including those that are still being established."""
         self.is_closed = True
         for group in self._groups:
             group.add_done_callback(lambda made: None if made.exception() else disconnect(made.result(), 1))
@@ -139,7 +140,7 @@ class _WatchedWork:
 
 
 class _LogStore(Store):
-    """A torch store through which Gloo exchanges its addresses, as events in the job's log.
+    """A `torch.distributed.Store` through which Gloo exchanges addresses, backed by the training job's event log.
 
     Unlike with a `TCPStore`, closing the connections ends a wait for an address.
     """
@@ -159,7 +160,7 @@ class _LogStore(Store):
         name = self._connections.name
         while key not in (known := (job.addresses.get(name, {}) if job else {})) | self._own:
             if self._connections.is_closed:
-                raise RuntimeError("The connections were closed.")
+                raise RuntimeError("The connections to the other sites were closed while Gloo was still connecting.")
             self._post_missing(known)
             job = self._client.wait(job)
         return bytes.fromhex((known | self._own)[key])
@@ -174,7 +175,10 @@ class _LogStore(Store):
 
 
 def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> None:
-    """Send the job's step count and named `tensors` to a newcomer, which is rank 1 of `link`."""
+    """Send the step count `steps` and the named `tensors` to a process that is joining the training job.
+
+    `link` connects the two processes, and the receiver is its rank 1.
+    """
     layout = {name: [DTYPES.index(x.dtype), list(x.shape)] for name, x in tensors.items()}
     header = torch.frombuffer(bytearray(json.dumps(layout).encode()), dtype=torch.uint8)
     link.gather_small(torch.tensor([steps, len(header)], device="cpu"))
@@ -191,7 +195,10 @@ def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> Non
 
 
 def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor]]:
-    """Receive the step count and the tensors that `send_state` sends. Refuse a state larger than `max_bytes`."""
+    """Receive the step count and the named tensors that `send_state` sends over `link`, and return both.
+
+    Raise a `CommunicationError` if the message is malformed or the tensors are larger than `max_bytes` in total.
+    """
     steps, length = link.gather_small(torch.zeros(2, dtype=torch.int64, device="cpu"))[0].tolist()
     if steps < 0 or not 0 < length <= _MAX_HEADER_BYTES:
         raise _make_refusal(f"a message with an invalid header size ({length:,} bytes) or step ({steps:,})")
@@ -212,6 +219,6 @@ def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor
 
 def _make_refusal(offer: str) -> CommunicationError:
     return CommunicationError(
-        f"Another site has offered its state as {offer}. Check that all sites run the same version of Anabranch, and "
-        "that nobody else can reach the coordinator."
+        f"Another site has offered a training state that this site cannot accept: {offer}. Check that all sites run "
+        "the same version of Anabranch, and that only your own machines can reach the coordinator."
     )

@@ -34,7 +34,7 @@ _KEYS = {"settings_hash": "terms", "site_size": "lanes"}  # Sites of earlier rel
 
 
 class Position(NamedTuple):
-    """An identifier of a training state, by which sites check that they hold the same one.
+    """An identifier of a training state, by which the sites of a distributed job check that they hold the same state.
 
     `origin` is the random ID of the job, `round` counts its completed synchronization rounds, and `history` is a hash
     of the sites that took part in those rounds.
@@ -58,10 +58,11 @@ class Arrival(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """The record of a synchronization round that all member sites have completed.
+    """The record of a completed synchronization round, in which the sites of a training job averaged their updates.
 
-    `attempt` is the ID of the try that succeeded, since a round is repeated after a failure. `weights` has each
-    member's weight in the mean, and `dropped` the reason why each other site was removed. Both are keyed by site ID.
+    `attempt` is the ID of the try that succeeded, since a round is repeated after a failure. `step` is the optimizer
+    step of the round. `weights` maps each site's ID to its weight in the mean, and `dropped` maps the ID of each
+    removed site to the reason for its removal.
     """
 
     attempt: str
@@ -81,7 +82,7 @@ def get_site(process: str) -> str:
 
 
 def get_name(member: str) -> str:
-    """Return the name of the site with the ID `member`. Each start of a site has an ID of its own, NAME#TOKEN."""
+    """Return the NAME part of the site ID `member`, which has the form NAME#TOKEN."""
     return member.partition("#")[0]
 
 
@@ -153,7 +154,7 @@ class Job:
         return encode({"kind": "snapshot", "job": self.to_json()})
 
     def to_json(self) -> dict[str, Any]:
-        """Return the job's fields as a dictionary, under the keys with which they are sent to other sites."""
+        """Return the job's fields as a JSON-serializable dictionary, under the key names that other sites expect."""
         return {_KEYS.get(name, name): value for name, value in asdict(self).items()}
 
     def list_processes(self, member: str) -> list[str]:
@@ -161,12 +162,12 @@ class Job:
         return [f"{member}#{rank}" for rank in range(self.site_size)]
 
     def list_absent(self) -> list[str]:
-        """Return the member sites in which some process has not yet reported that it is ready for the current round."""
+        """Return the IDs of the member sites in which some process is not yet ready for the current synchronization."""
         return [member for member in self.members if not self.arrivals.keys() >= set(self.list_processes(member))]
 
     @property
     def ready(self) -> list[str]:
-        """The member sites that hold the training state. A newcomer that is still receiving it is left out."""
+        """The IDs of the member sites that hold the training state, except one that is still receiving it."""
         return [member for member in self.members if member != self.receiver]
 
     def _apply(self, event: Event) -> "Job":
@@ -219,9 +220,9 @@ class Job:
         return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
 
     def _retry(self, event: Event) -> "Job":
-        """Return a copy of the job in which the current synchronization round starts over, because of `event`.
+        """Return a copy of the job in which the current synchronization round starts over, because of the log `event`.
 
-        The new try takes the ID of `event`, and gets new connections, which carry no old messages.
+        The new attempt takes the ID of `event`. It uses new connections, so that no message of the old attempt arrives.
         """
         return replace(
             self,
@@ -259,7 +260,7 @@ class Job:
 
 
 def encode(event: Event) -> bytes:
-    """Return `event` as a line of the log."""
+    """Return `event` as one line of JSON, the form in which it is appended to the job's event log."""
     return json.dumps(event, separators=(",", ":")).encode() + b"\n"
 
 

@@ -1,4 +1,7 @@
-"""A site's membership in a job, as training sees it. All methods are collective over the site's processes."""
+"""The calls with which a site (a group of processes with one model copy) joins a job and synchronizes with others.
+
+The methods of `Membership` are collective over the site's processes.
+"""
 
 import hashlib
 import threading
@@ -39,9 +42,9 @@ _STOP_SECONDS = 5.0
 
 
 class Rejoined(Exception):
-    """An exception that tells a site that it has joined a running job and received the job's training state.
+    """An exception that tells a site (one copy of the model) that it has joined a running job and received its state.
 
-    The site's strategy must restart from the step count `steps` and the state `tensors`.
+    The site must restart training from the step count `steps` and the state `tensors`.
     """
 
     def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
@@ -51,7 +54,7 @@ class Rejoined(Exception):
 
 
 class Hooks(NamedTuple):
-    """Callbacks that run while a site waits for other sites.
+    """Callbacks that run while training is blocked, waiting for the other sites (machines or clusters) of the job.
 
     `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop.
     """
@@ -61,7 +64,11 @@ class Hooks(NamedTuple):
 
 
 class Round:
-    """A round of synchronization that runs in a background thread. `future` receives the result of `work`."""
+    """A handle to one exchange of model updates between sites, which runs in a background thread.
+
+    `work` is the function that runs the exchange, and `future` receives its result. `proposal` describes the update
+    that this process contributes.
+    """
 
     def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
         self.work = work
@@ -70,7 +77,11 @@ class Round:
 
 
 def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
-    """Raise a `UsageError` if the site's `name`, `min_replicas` or `deadline` is invalid. None is always valid."""
+    """Raise a `UsageError` if an option for multi-site training is invalid. None is always valid.
+
+    `name` is the name of this site, `min_replicas` is the number of sites below which training waits, and `deadline` is
+    the number of seconds to wait for a slow site.
+    """
     if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
         raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
     if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
@@ -80,7 +91,10 @@ def check_site_options(name: object, min_replicas: object, deadline: object) -> 
 
 
 def check_fixed_options(min_replicas: int | None, deadline: float | None) -> None:
-    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all."""
+    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all.
+
+    `min_replicas`, the number of sites, must be set. `deadline`, the time to wait for a slow site, must be None.
+    """
     if min_replicas is None:
         raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
     if deadline is not None:
@@ -88,13 +102,15 @@ def check_fixed_options(min_replicas: int | None, deadline: float | None) -> Non
 
 
 class Membership:
-    """A site's membership in a job: entering it, running its rounds, and admitting other sites.
+    """The interface through which a site joins a training job, synchronizes with the other sites, and admits new ones.
+
+    A site is a group of processes that trains one copy of the model. A round is one exchange of the sites' updates.
 
     Args:
-        settings: How this process takes part.
-        position: The identity of the state that the site starts with.
+        settings: The coordinator's address, the site's name and the job's options.
+        position: The identifier of the training state that the site starts with.
         reduce: Function that reduces a CPU tensor over the processes of the site.
-        record: Function that receives each entry of the membership log, which `log` then does not store.
+        record: Function that receives each entry of the membership log. Default: append it to the attribute `log`.
 
     Attributes:
         log: The membership log: an entry for each round of this site, and for each of its admissions.
@@ -126,16 +142,17 @@ class Membership:
 
     @property
     def members(self) -> list[str]:
-        """The names of the sites in the job, the oldest first.
+        """The names of the sites in the training job, in the order in which they joined.
 
-        In a site of several processes, the list changes only at rounds, so that all of them see the same one.
+        If this site has several processes, the list changes only when the sites synchronize, so that all of its
+        processes see the same list.
         """
         job = self.protocol.client.job
         is_current = job and self.settings.site_size == 1 and not self.has_left and self.settings.site in job.ready
         return [get_name(member) for member in job.ready] if job and is_current else self._members
 
     def close(self) -> None:
-        """Leave the job. This does not wait for the site's other processes."""
+        """Leave the training job and close this process's connections, without waiting for any other process."""
         self.protocol.close()
 
     def max_over_site(self, *numbers: int) -> list[int]:
@@ -180,12 +197,13 @@ class Membership:
         return Round((lambda: None) if self.has_left else partial(self.protocol.run_round, proposal), proposal)
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Wait for the synchronization round `pending`, and return its result and the sites' mean averaging weight.
+        """Wait for `pending`, a background exchange of updates between sites, and return (result, mean weight).
 
-        A site's averaging weight is the factor with which its update counts in the average.
+        The result is what the exchange function returned. Each site's update counts in the average with a weight, and
+        the second value is the mean of those weights.
 
         Raises:
-            Rejoined: The round continued without this site, which has since been admitted again.
+            Rejoined: The other sites continued without this one, which has since rejoined and received their state.
         """
         before = self.protocol.position
         began = time.monotonic()
@@ -195,7 +213,7 @@ class Membership:
         if self.max_over_site(outcome is None) == [1] or outcome is None:
             if not self.has_left and self.settings.site_rank == 0:
                 notice(
-                    f"The other sites did not end their training with {self.name}, so their weights differ from its."
+                    f"The other sites did not end their training with {self.name}, so its weights differ from theirs."
                 )
             self.has_left = True
             self._members = [self.name]
@@ -248,10 +266,10 @@ class Membership:
 
     @contextmanager
     def connect_fixed(self, export: Export) -> Iterator[Communicator]:
-        """Wait for `min_replicas` sites, and yield an ordinary communicator in which they are ranked by name.
+        """Wait until `min_replicas` sites have joined the job, and yield a communicator with one rank per site.
 
-        `export` returns the training state to send to sites that join during the wait. No site may leave or join
-        afterwards.
+        The ranks follow the order of the sites' names. `export` returns the training state to send to sites that join
+        during the wait. No site may leave or join afterwards.
         """
         settings = self.settings
         members = list[str]()
@@ -344,7 +362,7 @@ class Membership:
         return Rejoined(received.steps, received.tensors)
 
     def _describe_departures(self) -> list[str]:
-        """Return a sentence for each site that has been dropped since the last round, and has not returned."""
+        """Return one sentence for each site that was removed since the last synchronization and has not rejoined."""
         if (job := self.protocol.client.job) is None:
             return []
         present = {self.name, *map(get_name, job.members)}

@@ -43,10 +43,12 @@ _TOLERANCE = 1e-3  # Different processors round differently, so the common weigh
 
 @dataclass(frozen=True)
 class SiteSettings:
-    """The settings with which one process takes part in a job.
+    """The settings with which one process takes part in a training job across several sites.
+
+    A site is a group of processes that trains one copy of the model. A round is one exchange of the sites' updates.
 
     Attributes:
-        coordinator: The job's store.
+        coordinator: The location of the key-value store through which the sites find each other.
         site: ID of the site, NAME#TOKEN.
         shared_settings: Settings that must be equal on all sites, by the name under which an error reports them.
         min_replicas: Number of sites below which the job waits.
@@ -143,10 +145,11 @@ class _Transfer:
 class RoundProtocol:
     """One process's part in the protocol by which sites join a job, synchronize in rounds and remove failed sites.
 
-    Only one of its blocking methods may run at a time.
+    A site is a group of processes that trains one copy of the model, and a round is one exchange of the sites' updates.
+    Only one blocking method may run at a time.
 
     Attributes:
-        position: The identity of the state that the site holds.
+        position: The identifier of the training state that the site holds.
         max_bytes: Size of the largest training state that this process accepts from another site.
         is_outside: Whether the site waits to be admitted.
         waiting_for: A phrase for messages that names what blocks the site, such as the coordinator, or "".
@@ -213,7 +216,7 @@ class RoundProtocol:
             time.sleep(0.02)
 
     def list_waiting(self, job: Job) -> list[str]:
-        """Return the IDs of the live sites that wait to be admitted to `job`."""
+        """Return the IDs of the sites that have asked to join `job`, are not yet members, and still send heartbeats."""
         heartbeats = self.client.heartbeats
         sites = sorted({get_site(process) for process in job.roster} - set(job.members))
         return [
@@ -229,9 +232,10 @@ class RoundProtocol:
         ]
 
     def wait_for_admission(self) -> Job | Received:
-        """Wait until this site is a member of the job, and return the job's shared state.
+        """Block until this site (the processes that train one model copy) has been accepted into the training job.
 
-        If another site had to send its training state to this one, return that training state as a `Received` instead.
+        Return the `Job`, which lists the members, if the site can continue from its own weights. If it had to download
+        the step count and the weights from another site, return them as a `Received`.
         """
         for job in self._follow():
             if self._request_membership(job) == "member":
@@ -242,11 +246,11 @@ class RoundProtocol:
         raise AssertionError
 
     def run_round(self, proposal: Proposal) -> Committed | Received | None:
-        """Take part in one synchronization round, and return its outcome once all member sites have completed it.
+        """Exchange model updates with the other sites once, and return the outcome when all of them have finished.
 
-        `proposal` describes this process's update and has the function that exchanges it. If the other sites remove
-        this one, wait until it is admitted again, and return the training state that it receives. If its training is
-        ending, return None instead of rejoining.
+        `proposal` describes this process's update and has the function that exchanges it. Return `Committed` on
+        success. If the other sites have removed this one, rejoin and return their training state as `Received`, or
+        return None if this site is already ending its training.
         """
         attempt = None
         transfer = None
@@ -329,7 +333,7 @@ class RoundProtocol:
         return {"round_trip": self.client.round_trip, "connections": self._connections_asked}
 
     def _follow(self) -> Iterator[Job]:
-        """Yield the job's shared state whenever it changes, and also at short intervals.
+        """Yield the latest `Job` (members and progress of the training job) on each change, and at short intervals.
 
         Raise an error if the job makes no progress for too long.
         """
@@ -357,7 +361,7 @@ class RoundProtocol:
                 self.check_timeout(time.monotonic() - self._progress_at)
         finally:
             client.is_busy = False
-        raise CommunicationError("This site has left the job.")
+        raise CommunicationError("This site has left the training job, and cannot synchronize. Restart it to rejoin.")
 
     def check_timeout(self, seconds: float) -> None:
         """Raise an error if this site has waited too long. `seconds` is the time since the job last made progress."""
@@ -368,8 +372,8 @@ class RoundProtocol:
             )
         if seconds > self._limit:
             raise CommunicationError(
-                f"Waited {seconds:.0f} s for {self.waiting_for or 'the other sites'}. Start what is missing and resume "
-                f"this site, or set {JOIN_SECONDS} to wait longer."
+                f"Waited {seconds:.0f} s for {self.waiting_for or 'the other sites'}. Start the missing sites or "
+                f"coordinator and restart this site, or set the environment variable {JOIN_SECONDS} to wait longer."
             )
 
     def _post(self, job: Job, kind: str, /, **content: object) -> None:
@@ -453,9 +457,11 @@ class RoundProtocol:
         self._post(job, "claim", job=claimed.to_json(), **self._link)
 
     def _may_join(self, job: Job) -> bool:
-        """Return whether this site may join `job`, given its settings, its name and the job's size limit.
+        """Return whether nothing prevents this process's site from joining the training job `job`.
 
-        If it may not, raise a `UsageError` as soon as heartbeats show that the conflicting members are still alive.
+        A site cannot join if its settings differ from the job's, its checkpoint is from another job, its name is taken,
+        or the job is full. In those cases, raise a `UsageError` if heartbeats show that the conflicting members are
+        alive. Otherwise return False, so that the caller can retry after dead members have been removed.
         """
         same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         witnesses = job.members
@@ -468,7 +474,7 @@ class RoundProtocol:
             witnesses = same_name
             problem = "a running site has the same name. Give each site a name of its own"
         elif len(job.members) >= self._max_members:
-            problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more"
+            problem = f"the job has its {len(job.members)} sites, and its strategy cannot take more. Use diloco instead"
         heartbeats = [self.client.heartbeats.get(job.list_processes(member)[0]) for member in witnesses]
         if problem and all(heartbeat and heartbeat.beats > 2 and not heartbeat.silence for heartbeat in heartbeats):
             raise UsageError(f"The site {get_name(self._site)} cannot join {self.client.coordinator}: {problem}.")
@@ -495,7 +501,7 @@ class RoundProtocol:
         return next(filter(None, map(self.client.explain_failure, job.list_processes(site))), "")
 
     def _drop_failed(self, job: Job) -> bool:
-        """Drop the members that have exited or whose heartbeats have stopped, and return whether there are any."""
+        """Ask to remove sites that have exited or stopped sending heartbeats from `job`. Return True if any have."""
         others = (member for member in job.members if member != self._site)
         if failed := {member: reason for member in others if (reason := self._explain_failure(job, member))}:
             self._post(job, "drop", sites=failed)
@@ -620,9 +626,9 @@ class RoundProtocol:
         self._failed_receives += bool(problem or transfer.failed_at) and admitted.members[0] in job.members
         if self._failed_receives > _MAX_FAILURES:
             raise CommunicationError(
-                f"The state of the site {get_name(admitted.members[0])} does not arrive ({problem or 'no link'}). "
-                f"The sites must reach each other on any port. This one offers {self.address}; set "
-                "GLOO_SOCKET_IFNAME to use another network interface."
+                f"The training state from the site {get_name(admitted.members[0])} does not arrive "
+                f"({problem or 'no link'}). Check that the sites can reach each other on all TCP ports. This site "
+                f"listens at {self.address}; set GLOO_SOCKET_IFNAME to use another network interface."
             )
         return None
 

@@ -50,7 +50,10 @@ def read_heartbeat_seconds() -> float:
 
 @dataclass(frozen=True)
 class Coordinator:
-    """The location of a job's key-value store: the `host` and `port` of a `TCPStore`, or any other torch `store`."""
+    """The location of the key-value store through which the processes of a training job find each other.
+
+    It is either the `host` and `port` of a `TCPStore`, or an existing torch.distributed `store`.
+    """
 
     host: str = ""
     port: int = 0
@@ -58,7 +61,7 @@ class Coordinator:
 
     @classmethod
     def find(cls, store: object) -> "Coordinator":
-        """Return the coordinator for a torch store or for an address such as "10.0.0.1:29400"."""
+        """Return a `Coordinator` for `store`, which is a torch.distributed store or a "HOST:PORT" string."""
         if isinstance(store, Store):
             inner = store
             while isinstance(inner, PrefixStore):
@@ -104,10 +107,11 @@ class Heartbeat:
 
 
 class StoreClient:
-    """A local copy of a job's shared state, which background threads keep up to date from the store at `coordinator`.
+    """A client that keeps a local copy of a training job's members and progress, and exchanges heartbeats.
 
-    `process` is the ID under which the client sends heartbeats. If it is empty, the client only observes the job.
-    `shared_settings` has the hash and the JSON text of the settings that must be equal on all sites.
+    Background threads update the copy from the key-value store at `coordinator`. `process` is the ID under which the
+    client sends heartbeats. If it is empty, the client only observes the job. `shared_settings` has the hash and the
+    JSON text of the settings that must be equal on all sites.
 
     Attributes:
         job: The job as last read, or None before the first answer. Treat it as immutable.
@@ -167,9 +171,9 @@ class StoreClient:
         return time.monotonic() - self._answered_at
 
     def post(self, event: Event) -> None:
-        """Queue `event` for the job's log, unless the same event was queued within the last two seconds.
+        """Queue `event` to be appended to the job's shared event log, unless it was queued in the last two seconds.
 
-        An event can be lost with a connection, so callers post it again until the job shows its effect.
+        An event is lost if the connection breaks, so callers repeat the call until the job's state shows its effect.
         """
         now = time.monotonic()
         key = encode({name: x for name, x in event.items() if name not in _INCIDENTAL})
@@ -195,7 +199,7 @@ class StoreClient:
             self._changed.notify_all()
 
     def refresh(self) -> None:
-        """Make the background thread read the job's log now, instead of after its usual pause."""
+        """Make the background thread poll the key-value store for new events now, instead of after its usual pause."""
         self._wake.set()
 
     def get_shared_settings(self, digest: str) -> str | None:

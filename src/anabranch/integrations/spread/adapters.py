@@ -59,7 +59,8 @@ def _wait_for_loop() -> None:
 class UserLoop(Objective):
     """An adapter that lets a strategy take gradients from the user's training loop and step the user's optimizer.
 
-    The strategy uses it as both its objective and its optimizer.
+    A strategy is a distributed training algorithm, such as DiLoCo. It normally computes gradients and steps an
+    optimizer itself. This class offers both interfaces, but pauses the strategy while the user's code does the work.
 
     Args:
         flat: Flattened parameters.
@@ -104,7 +105,7 @@ class UserLoop(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """All P model weights as one flat vector, in at least float32 precision."""
+        """The trained parameters as one flat vector, which the distributed strategy reads and updates."""
         return self._flat.weights
 
     @property
@@ -121,7 +122,11 @@ class UserLoop(Objective):
         return [part.shape for part in self._flat.parts]
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
-        """Return the flat gradient of shape [P] from the user's backward pass, with zeros for unused parameters."""
+        """Return the gradients from the user's backward pass as one flat vector, with zeros for unused parameters.
+
+        The result is a pair (loss, gradient). The loss is always 0 and `batch` is ignored, because the user's training
+        loop runs the forward pass.
+        """
         while self._sync_status:
             self._sync_status()
             if not self.overflow:
@@ -135,7 +140,7 @@ class UserLoop(Objective):
         return 0.0, gradient.zero_() if self.overflow else gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Let the user's optimizer take a step with this rank's own gradients.
+        """Pause until the user's optimizer has stepped with this rank's own gradients, and return 0 as a dummy loss.
 
         The arguments are ignored, because the user's training loop has already run the backward pass.
         """
@@ -157,7 +162,11 @@ class UserLoop(Objective):
         self._update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
-        """Return the weights unchanged, because Nesterov look-ahead cannot be undone in the user's optimizer."""
+        """Return the current flat weights, unchanged.
+
+        Anabranch's own optimizers use this method to return the weights without the extra step that Nesterov momentum
+        takes along the momentum direction. This class wraps the user's optimizer, and makes no such correction.
+        """
         return self.weights
 
     def start_epoch(self, seed: int) -> None:
@@ -207,9 +216,10 @@ class _SizedShard:
 
 
 class UserLoopTask(Task):
-    """An adapter that makes the user's training loop look like the `Task` (model and data) that a strategy expects.
+    """An adapter that presents the user's training loop as a `Task`, the model and data that a strategy trains on.
 
-    It yields one dummy batch per step.
+    The distributed strategy iterates over it and gets one dummy batch per optimizer step, because the user's code loads
+    the real batches.
     """
 
     def __init__(self, loop: UserLoop, steps_per_epoch: int | None, examples: int | None, restored: TaskState) -> None:
@@ -221,7 +231,7 @@ class UserLoopTask(Task):
 
     @property
     def epoch(self) -> int:
-        """The number of finished epochs. The end of the user's loop finishes a partial epoch."""
+        """The number of finished epochs. Once training has ended, a partial last epoch counts as finished."""
         return -(-self.steps // self._length) if self._loop.finishing else self.steps // self._length
 
     @property
@@ -230,12 +240,15 @@ class UserLoopTask(Task):
         return self._state.optimizers
 
     def close(self) -> None:
-        """Drop the strategy's callbacks, whose reference cycles would keep its tensors until a garbage collection."""
+        """Drop the callbacks that the strategy has registered, to break reference cycles and free its tensors."""
         self._get_evaluation_weights = None
         self._settle = lambda: None
 
     def state(self, *, settle: bool = True) -> TaskState:
-        """Return the strategy's state, with the same names and shapes at every step."""
+        """Return the distributed strategy's state for a checkpoint, with the same tensor names and shapes at any step.
+
+        If `settle` is true, first wait for any communication that is still in flight. All ranks must then call this.
+        """
         state = super().state(settle=settle)
         tensors = {
             f"optimizer.{number}.{name}": x
@@ -266,9 +279,10 @@ class UserLoopTask(Task):
         self.is_mid_epoch = False
 
     def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
-        """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
+        """Return the optimizer with which the distributed strategy updates the flat tensor `weights`.
 
-        A new optimizer is built from the settings `rule`.
+        For the model's own weights, this is an adapter for the user's optimizer. For any other tensor, it is a new
+        optimizer with the hyperparameters `rule`, and `scope` says whether its state differs between ranks.
         """
         if weights is self._loop.weights:
             return cast(FlatOptimizer, self._loop)
@@ -295,9 +309,9 @@ class UserLoopTask(Task):
 
 
 class CheckedCommunicator:
-    """A communicator wrapper that runs the callback `check` before selected communication methods.
+    """A wrapper around the communicator `comm` that calls `check()` before it communicates.
 
-    `exchanges` lists the names of the methods other than `allreduce` that trigger the check.
+    `check` runs before `allreduce`, and before each method whose name is in `exchanges`.
 
     Attributes:
         equal: A tensor that is known to be equal on all ranks, so that the next broadcast or mean need not send it.

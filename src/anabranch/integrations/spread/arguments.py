@@ -68,6 +68,24 @@ def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list
     return groups
 
 
+def _describe_unsupported(strategy: Strategy) -> str:
+    """Return the part of an error message that names `strategy`, any option that `spread` rejects, and the fix."""
+    name = catalogue.name_of(strategy) or type(strategy).__name__
+    capabilities = capabilities_of(strategy)
+    if capabilities.balances:
+        return f"{name} with the option 'balance'. Remove that option"
+    if capabilities.sends_activations:
+        return f"{name} with the option 'push'. Remove that option"
+    if not capabilities.self_contained:
+        return f"{name}. Choose one of {', '.join(catalogue.SELF_CONTAINED)}"
+    if getattr(strategy, "overlap", False):
+        return (
+            f"{name} with the option 'overlap'. Remove that option, because spread() cannot use 'overlap' other than "
+            "for allreduce without a codec (compression)"
+        )
+    return f"{name} with the option 'client_fraction'. Remove that option"
+
+
 def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
     parsed = parse_strategy(argument, options)
     strategy = parsed.make(DEFAULT_RULE)
@@ -81,10 +99,8 @@ def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_p
         capabilities = capabilities_of(replace(cast(Any, strategy), overlap=False))
     if capabilities.controls_steps or not capabilities.self_contained:
         raise UsageError(
-            "spread() does not support this strategy as configured. It supports "
-            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'push' and "
-            "'client_fraction', or 'overlap' other than for allreduce without a codec. Use anabranch.fit "
-            "for anything else."
+            f"spread() does not support this strategy: {_describe_unsupported(strategy)}. Use anabranch.fit to train "
+            "with it unchanged."
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
         raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
@@ -96,7 +112,8 @@ def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_p
         )
     if steps_per_epoch is None and capabilities.exchange.round_length == "epoch":
         raise UsageError(
-            "This strategy averages once per epoch, but spread() does not know the length of an epoch. Pass "
-            "steps_per_epoch, or pass every=N to average every N steps."
+            f"The strategy {catalogue.name_of(strategy) or type(strategy).__name__} averages once per epoch, but "
+            "spread() does not know the length of an epoch. Pass steps_per_epoch, or pass every=N to average every N "
+            "steps."
         )
     return strategy

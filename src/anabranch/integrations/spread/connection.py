@@ -23,7 +23,11 @@ from anabranch.utils.launch_info import count_process_group_ranks
 def open_spread_session(
     backend: World, allreduce: AllreduceMode, process_group: object
 ) -> AbstractContextManager[Communicator]:
-    """Return a context that connects the ranks of `process_group`, or else those of the launcher. Collective."""
+    """Return a context manager that yields a communicator over the ranks that train together. Collective.
+
+    Those are the ranks of `process_group`, or if it is None, all that were launched. `backend` selects MPI or
+    torch.distributed. With "auto" under mpirun, `allreduce="native"` prefers an initialized process group to MPI.
+    """
     if allreduce not in get_args(AllreduceMode):
         raise unknown_name("allreduce", allreduce, get_args(AllreduceMode))
     if process_group is not None:

@@ -139,7 +139,7 @@ class EarlyMean:
         self._mean.mark_ready(self._copy, span.start, span.stop)
 
     def _has_changed(self) -> bool:
-        """Return whether any gradient that was sent early has changed. This waits for the device once."""
+        """Return whether any gradient has changed since it was sent during the backward pass. This syncs the device."""
         current = [_compute_checksum(self._read_gradient(index)) for index in self._checksums]
         return not torch.equal(torch.stack(current), torch.stack([*self._checksums.values()]))
 

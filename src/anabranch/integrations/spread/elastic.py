@@ -1,4 +1,4 @@
-"""The arguments of `spread` with which sites start separately, fail and join."""
+"""Fault tolerance for `spread`: sites (groups of processes with one model copy) start separately, fail and join."""
 
 import os
 import platform
@@ -35,7 +35,7 @@ from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ran
 
 @dataclass(frozen=True)
 class _SiteProcesses:
-    """The processes of a site: this one's `rank`, their number, and a function that reduces a tensor over them."""
+    """The processes that train one model copy together: this one's `rank`, their number `size`, and their allreduce."""
 
     rank: int = 0
     size: int = 1
@@ -52,7 +52,7 @@ class _SiteProcesses:
 
 @dataclass(frozen=True)
 class ElasticOptions:
-    """The arguments of `spread` that let sites fail and join during training. See `anabranch.spread` for each one."""
+    """The arguments of `anabranch.spread` that let workers fail and join during training. They are documented there."""
 
     survive: bool
     store: object
@@ -67,10 +67,13 @@ class ElasticOptions:
         return "survive" if self.survive else "store"
 
     def check(self, strategy: Strategy, optimizers: Sequence[Optimizer], backend: str, allreduce: str) -> None:
-        """Raise a `UsageError` if the options for failing and joining sites conflict with any argument of `spread`."""
+        """Raise a `UsageError` if these fault tolerance options conflict with each other or with the given arguments.
+
+        `strategy`, `optimizers`, `backend` and `allreduce` are the values that the user passed to `spread`.
+        """
         check_site_options(self.site, self.min_replicas, self.deadline)
         if self.survive and self.store is not None:
-            raise UsageError("Sites that meet at a store always continue without failed ones. Remove survive.")
+            raise UsageError("survive cannot be combined with store, which already handles failures. Remove survive.")
         if self.store is None and (self.site is not None or not self.survive):
             needed = "store" if self.site else "survive=True or store"
             unused = "site" if self.site else "min_replicas" if self.min_replicas else "deadline"
@@ -85,7 +88,7 @@ class ElasticOptions:
             )
         if backend == "mpi" or allreduce == "native":
             conflict = "backend='mpi'" if backend == "mpi" else "allreduce='native'"
-            raise UsageError(f"{self._option} connects the sites with Gloo, in rank order. Remove {conflict}.")
+            raise UsageError(f"{conflict} conflicts with {self._option}, which always uses Gloo. Remove {conflict}.")
         if self.survive and count_mpi_ranks() > 1 and not count_process_group_ranks():
             raise UsageError("survive needs torch.distributed. Call init_process_group first, or launch with torchrun.")
 
@@ -99,7 +102,10 @@ class ElasticOptions:
         """
         coordinator = Coordinator.find(self.store)
         if shards and self.process_group is not None:
-            raise UsageError("With store, a site consists of the ranks that shard the module. Remove process_group.")
+            raise UsageError(
+                "process_group cannot be combined with store for a sharded module, because the ranks that shard the "
+                "module already join the job together as one site. Remove process_group."
+            )
         processes = _connect_site(shards, self.process_group or _find_ddp_group(module), undo)
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
         name = processes.share_text(self.site or default_name)

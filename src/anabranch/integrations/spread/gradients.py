@@ -155,7 +155,7 @@ def get_local_gradient(parameter: Any) -> Tensor:
 
 
 def copy_gradient(parameter: Tensor, part: Tensor) -> None:
-    """Store the local gradient of `parameter` in `part`, or zeros if it has none."""
+    """Copy this rank's gradient of `parameter` into the tensor `part`, or fill `part` with zeros if there is none."""
     if parameter.grad is None:
         part.zero_()
     elif is_dtensor(parameter):

@@ -96,6 +96,7 @@ def spread(
     module is not needed. If there is one for the same ranks, its gradient averaging is disabled until then. One that
     shares only this rank with `process_group` keeps averaging, so DDP can run inside each site.
 
+    A site is a group of ranks, such as one machine or cluster, that trains one copy of the model as a single worker.
     The module may be sharded inside each site with `fully_shard` or tensor parallelism. `process_group` must then join
     the ranks that hold the same shard, one in each site.
 
@@ -259,7 +260,7 @@ class Spread:
     `state_dict` and `load_state_dict` to save and resume training.
 
     Attributes:
-        comm: Communicator of all ranks, or of only this one if sites may fail and join. It is closed by `finish`.
+        comm: Communicator of all ranks, or of only this one in fault-tolerant training. It is closed by `finish`.
         strategy: The strategy object.
     """
 
@@ -331,8 +332,8 @@ class Spread:
     def rank(self) -> int:
         """The rank of this process, from 0 to `size` - 1.
 
-        If sites may fail and join, it is the index of this site among the current sites, and can change during
-        training.
+        If `spread` was called with `survive` or `store`, it is the index of this site (the processes that train one
+        model copy) among the current sites, and can change during training.
         """
         return (
             self._elastic_group.membership.members.index(self._elastic_group.membership.name)
@@ -342,12 +343,12 @@ class Spread:
 
     @property
     def size(self) -> int:
-        """The number of ranks. If sites may fail and join, it is the current number of sites instead."""
+        """The number of ranks, or with `spread`'s `survive` or `store`, the current number of sites (model copies)."""
         return len(self._elastic_group.membership.members) if self._elastic_group else self.comm.size
 
     @property
     def steps(self) -> int:
-        """The number of optimizer steps so far. A site that joins a running job takes over the job's number."""
+        """The number of optimizer steps so far. When this process joins a running job, it jumps to the job's count."""
         return min(runner.task.steps for runner in self._runners)
 
     @property
@@ -410,11 +411,11 @@ class Spread:
 
         Between two synchronizations, each rank has its own model. Inside this context the module has the weights that
         `finish` would produce now (without compression), and rank 0's buffers. Afterwards each rank gets its own model
-        back, so training is not affected. Do not step an optimizer inside it. If sites may fail and join, each enters
-        when it likes, and gets the weights of the last round with its own buffers.
+        back, so training is not affected. Do not step an optimizer inside it. In fault-tolerant training, each
+        worker may enter independently. It gets the weights of the last synchronization, and keeps its own buffers.
 
-        Changes that you make to the weights or buffers inside it are kept. Make them on all ranks: changed weights
-        count as loaded ones. The first such change gets a notice.
+        Changes that you make to the weights or buffers inside it are kept. Make them on all ranks, because changed
+        weights are treated as if `load_state_dict` had loaded them. The first such change prints a warning.
 
         Example:
             >>> import anabranch
@@ -482,12 +483,13 @@ class Spread:
         """Restore the weights, buffers and strategy state. Every rank must call this method.
 
         Args:
-            state: The result of `state_dict` on the same rank. That of another rank is accepted if all ranks had the
-                same weights and strategy state, as they do under "allreduce" without compression.
+            state: The dictionary that `state_dict` returned on the same rank. Another rank's dictionary is accepted if
+                all ranks had the same weights and strategy state, as they do under "allreduce" without compression.
 
         Raises:
-            UsageError: Only some ranks call this method, or a state was saved by another rank or shard, or with a
-                different strategy, module or number of optimizers.
+            UsageError: `state` does not fit this run, because it was saved with a different strategy, module or number
+                of optimizers, or holds values that are specific to another rank. The error is also raised if some
+                ranks call this method and others do not.
         """
         prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
         first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
@@ -529,7 +531,7 @@ class Spread:
     def _prepare_states(
         self, encoded_header: Tensor | None, runner_states: list[dict[str, Tensor]]
     ) -> list[dict[str, Tensor]]:
-        """Validate a checkpoint's strategy states, and convert them to the form that `Runner.load` accepts.
+        """Validate the strategy states from a checkpoint, and return them as the flat tensors that this rank loads.
 
         `runner_states` has the saved state of each optimizer's strategy, and `encoded_header` is the checkpoint's
         header, if it has one. Raise a `UsageError` if they do not match the current strategy, module or rank.
@@ -573,7 +575,11 @@ class Spread:
         return runner_states
 
     def _get_local_tensors(self) -> dict[str, Tensor]:
-        """Return this rank's buffers and other module state, with the changes made inside `synchronized`."""
+        """Return this rank's own buffers and other module state, even inside a `with self.synchronized()` block.
+
+        That block temporarily installs rank 0's values. Any tensor that the user has changed there is returned as
+        changed.
+        """
         current = self._state.tensors()
         if not self._swapped:
             return current
@@ -627,7 +633,7 @@ def _clone(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _get_key_prefix(number: int) -> str:
-    """Return the prefix of the state dict keys that belong to optimizer `number`."""
+    """Return the prefix of the state dict keys of the optimizer with index `number`. It is empty for the first."""
     return f"{number}/" if number else ""
 
 

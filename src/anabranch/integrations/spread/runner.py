@@ -64,15 +64,15 @@ class StepKind(enum.Enum):
 
 
 class Runner:
-    """A driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
+    """A driver that runs one step of the distributed `strategy` on `parameters` whenever the user's optimizer steps.
 
-    `number` is the index of that optimizer in `setup.optimizers`. `covered` lists all of the optimizer's synchronized
-    parameters, including any that another `Runner` drives. If sites may fail and join, one `Runner` serves all
-    optimizers, and a step of the strategy ends when each of them has stepped. Construction is collective.
+    `setup` holds the arguments of `spread`, and `number` is the optimizer's index in `setup.optimizers`. `covered`
+    lists all of the optimizer's synchronized parameters, including any that another `Runner` drives. In fault-tolerant
+    training, one `Runner` serves all optimizers, and a step ends when each has stepped. Construction is collective.
 
     Attributes:
         flat: The parameters as one flat tensor.
-        task: The strategy's current task. It is replaced whenever the strategy restarts.
+        task: The adapter through which the strategy sees the user's loop. It is replaced when the strategy restarts.
         built_in: Whether the strategy is one of Anabranch's own.
         edits: The detector of weights that the user's code loads.
         synchronized: The switch between this rank's weights and the synchronized ones.
@@ -187,7 +187,7 @@ class Runner:
             self._prepared = True
 
     def state(self) -> dict[str, Tensor]:
-        """Return a host copy of this rank's own weights and of the strategy's state, without communicating."""
+        """Return a CPU copy of this rank's weights and strategy state for a checkpoint, without communicating."""
         self.flat.pull(freeze=False)
         edits = copy.copy(self.edits)  # the loop may still undo its edits
         with self.synchronized.swapped_out(edits):
@@ -222,7 +222,10 @@ class Runner:
         self._start(state)
 
     def _start(self, state: TaskState, *, has_equal_weights: bool = False) -> None:
-        """Run the strategy from `state` in a new greenlet, until it asks for its first batch."""
+        """Start the strategy's training loop from `state` in a new greenlet, and run it until it asks for a batch.
+
+        `has_equal_weights` says that all ranks already have the same weights, so the initial broadcast can be skipped.
+        """
         task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
         self.task: UserLoopTask = task
         exchanges = ["allgather"]
@@ -251,10 +254,10 @@ class Runner:
         self.flat.push()
 
     def _switch(self) -> None:
-        """Resume the strategy's greenlet until it next waits for the user's training loop.
+        """Resume the greenlet that runs the distributed strategy, until it next waits for the user's training loop.
 
-        If this site has meanwhile rejoined the job and received its training state, restart the strategy from that
-        state.
+        If this process has meanwhile rejoined a fault-tolerant job and received the job's training state, restart the
+        strategy from that state.
         """
         if not self._setup.elastic_group:
             self._resume()
@@ -375,7 +378,11 @@ class Runner:
         self.flat.pull(freeze=len(self._optimizers) == 1, values=self._needs_weights)
 
     def _begin_first_step(self) -> None:
-        """Restart the strategy if all ranks have loaded the same weights since `spread` was called. Collective."""
+        """Handle weights or optimizer state that the user loaded between `spread` and the first step. Collective.
+
+        If all ranks loaded the same weights, restart the strategy from them. If `load_state_dict` left the ranks with
+        different weights, raise a `UsageError`. Warn if the optimizer was resumed but the strategy was not.
+        """
         self._status.reset()
         status = self._sync_status()
         self.edits.clear()
@@ -417,16 +424,16 @@ class Runner:
         self.edits.record_exchange()
 
     def _reject_loaded_weights(self) -> None:
-        """Raise a `UsageError` if `load_state_dict` has changed the module's weights while sites may fail and join.
+        """Raise a `UsageError` if `load_state_dict` has changed the module's weights during fault-tolerant training.
 
-        New weights require a restart of the strategy, on which such sites cannot agree. Any other change that the user
-        makes to the weights counts as a part of the training update.
+        New weights require all workers to restart the strategy together, which they cannot arrange if workers may fail
+        and join. Any other change that the user makes to the weights counts as a part of the training update.
         """
         if self._setup.elastic_group and (self.edits.announced or self._step_kind is StepKind.EXCHANGE):
             if self.edits.announced and self.edits.loaded:
                 raise UsageError(
-                    "Weights cannot be loaded into the module while sites may fail and join. Load them before calling "
-                    "spread, or resume with load_state_dict of its result."
+                    "Weights cannot be loaded into the module after spread was called with survive or store. Load them "
+                    "before calling spread, or resume with load_state_dict() of the object that spread returns."
                 )
             self.edits.clear()
 

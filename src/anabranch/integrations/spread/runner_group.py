@@ -14,7 +14,7 @@ from anabranch.utils.torch_compat import copy_each
 
 
 class RunnerGroup:
-    """The `Runner` objects that run `strategy` on one optimizer's `parameters` whenever that optimizer steps.
+    """The drivers (`Runner` objects) that run the distributed `strategy` on one optimizer's `parameters` at each step.
 
     `number` is the optimizer's index in `setup.optimizers`. There is usually one runner, but one per dtype if gradients
     are sent in their own dtypes. The saved state has the same form in both cases, so a checkpoint does not depend on
@@ -41,9 +41,10 @@ class RunnerGroup:
         return states[0] | {"weights": weights, EDITS: torch.stack([state[EDITS] for state in states]).amax(0)}
 
     def split_state(self, state: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:
-        """Split an optimizer's saved strategy `state` into one state for each `Runner` in this group.
+        """Split one optimizer's checkpoint `state` into one dictionary per parameter dtype that is handled separately.
 
-        With several runners, each gets the weights of its own parameters. Saved weights of the wrong size are left out.
+        The result has an entry for each of `self.runners`. With several, each gets the flat "weights" of its own
+        parameters and all other entries. Saved weights of the wrong size are left out.
         """
         if len(self.runners) == 1:
             return [state]
@@ -54,9 +55,9 @@ class RunnerGroup:
         return [rest | {"weights": torch.cat(parts).to(runner.flat.weights.dtype)} for runner, parts in pairs]
 
     def _iter_parts(self, weights: Tensor) -> Iterator[list[Tensor]]:
-        """Yield, for each `Runner` in this group, the slices of `weights` that belong to its parameters.
+        """Split the flat `weights` of all of the optimizer's parameters, and yield their slices grouped by dtype.
 
-        `weights` is a flat tensor with the values of all of the optimizer's parameters.
+        Each list has one slice per parameter, and the lists are in the order of `self.runners`.
         """
         parts = weights.split_with_sizes([p.numel() for p in self._parameters])
         by_parameter = dict(zip(self._parameters, parts, strict=True))

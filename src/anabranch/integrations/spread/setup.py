@@ -34,7 +34,8 @@ class Setup:
     Attributes:
         guard: Context manager that wraps each hook and reports its errors to the other ranks.
         shard_group: The ranks that hold the other shards of the module, or None if it is not sharded.
-        elastic_group: The other sites, if those may fail and join. `comm` then has only this rank.
+        elastic_group: The connection to the other workers in fault-tolerant training, where `comm` has only this rank.
+            Otherwise None.
     """
 
     module: nn.Module

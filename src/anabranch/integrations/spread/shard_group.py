@@ -53,7 +53,10 @@ class ShardGroup:
         undo.enter_context(_keeping_rank_label())
 
     def check_group(self, process_group: dist.ProcessGroup | None) -> None:
-        """Raise a `UsageError` unless this rank is the only member of `process_group` that shards this model copy."""
+        """Raise a `UsageError` if `process_group` is None, or has several ranks that shard the same copy of the model.
+
+        The group must connect different copies of the model, with one rank from each.
+        """
         if process_group is None:
             raise UsageError(
                 f"Parameter {next(iter(self._sharded))} is sharded, so spread needs to know which ranks hold the same "
@@ -99,10 +102,10 @@ class ShardGroup:
         return text
 
     def wrap(self, comm: Communicator, parameters: Mapping[str, Tensor], codec: str, *, is_alone: bool) -> Communicator:
-        """Extend `comm`, which connects the sites, so that a strategy can run on the shards of `parameters`.
+        """Wrap `comm`, which connects the copies of the model, so that a strategy can run on sharded `parameters`.
 
         Raise a `UsageError` if the compression method `codec` does not work with the way they are sharded. The check is
-        skipped if `is_alone` is true, which means that there is no other site to send to.
+        skipped if `is_alone` is true, which means that there is no other copy to send to.
         """
         wrapped = _ShardCommunicator(comm, self, parameters)
         if codec != NONE and not is_alone and not parse_powersgd_rank(codec):  # PowerSGD has an error of its own
@@ -110,7 +113,7 @@ class ShardGroup:
         return cast(Communicator, wrapped)
 
     def distribute_state(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Convert the local shards among the `tensors` of a `ModuleState` to DTensors."""
+        """Return copies of the module's named state `tensors`, with each local shard converted to a DTensor."""
         owners = dict(self.module.named_parameters()) | dict(self.module.named_buffers(remove_duplicate=False))
         return {
             name: distribute_like(owners.get(name.removesuffix(FROZEN).removesuffix(UNTRAINED), x), x)
@@ -128,9 +131,10 @@ def distribute_like(like: Tensor, local: Tensor) -> Tensor:
 
 
 class _ShardCommunicator:
-    """A communicator between sites for a sharded model.
+    """A wrapper around `comm`, which connects the ranks that hold the same shard in different copies of a model.
 
-    It can also sum a tensor over the ranks of this site, and locate this rank's shards within the full parameters.
+    It can also sum a tensor over `shard_group`, the ranks that shard this copy, and locate this rank's shards within
+    the full `parameters`.
     """
 
     def __init__(self, comm: Communicator, shard_group: ShardGroup, parameters: Mapping[str, Tensor]) -> None:
@@ -143,7 +147,7 @@ class _ShardCommunicator:
         return getattr(self._comm, name)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """Reduce a large tensor in pieces, because a sum in rank order needs a buffer as large as its input."""
+        """Reduce `x` in place over the ranks. A large tensor is reduced in pieces, to limit the temporary memory."""
         is_whole = x.nbytes < _PIECES * _MIN_PIECE_BYTES or has_long_link(self._comm)  # that bounds its own buffers
         for piece in [x] if is_whole else x.view(-1).chunk(_PIECES):
             self._comm.allreduce(piece, op)
@@ -161,7 +165,10 @@ class _ShardCommunicator:
             yield Block(p.shape, offset, to_local(p).shape)
 
     def check_equally_sharded(self, consequence: str, remedy: str) -> None:
-        """Raise a `UsageError` if some parameters are replicated inside the site while others are sharded."""
+        """Raise a `UsageError` if some parameters have fewer shards than others, as under tensor parallelism.
+
+        `consequence` and `remedy` are phrases for the message that say what would go wrong and what to do.
+        """
         name = min(self._counts, key=self._counts.__getitem__)
         if self._counts[name] < max(self._counts.values()):
             raise UsageError(
@@ -179,7 +186,7 @@ def _count_shards(parameter: Any) -> int:
 
 @contextmanager
 def _raising_cause(session: ExitStack) -> Iterator[None]:
-    """If a rank of `session` fails, close the session, so that the rank's own error is raised and passed on."""
+    """If a peer rank fails inside the context, close the communication `session`, which raises the peer's error."""
     try:
         yield
     except (RankFailed, PeerLost):
@@ -189,7 +196,10 @@ def _raising_cause(session: ExitStack) -> Iterator[None]:
 
 @contextmanager
 def _keeping_rank_label() -> Iterator[None]:
-    """Label an error with this process's global rank, so that no session labels it with its own numbering."""
+    """Tag any exception raised inside the context with this process's global rank, for use in the error message.
+
+    Otherwise the message would show the rank within a subgroup.
+    """
     try:
         yield
     except Exception as error:

@@ -111,9 +111,9 @@ class ShardedState:
         )
 
     def _find_optimizer_state(self) -> dict[str, Tensor]:
-        """Map the name of each per-weight state tensor of the strategy's own torch optimizers to its parameter.
+        """Return a mapping from the name of each per-parameter optimizer state tensor to its model parameter.
 
-        An example is the momentum of DiLoCo's outer optimizer.
+        It covers only torch optimizers that the distributed strategy has created, such as DiLoCo's outer optimizer.
         """
         if not self._built_in:
             return {}

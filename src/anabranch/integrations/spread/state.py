@@ -1,4 +1,4 @@
-"""A strategy's part of `Spread.state_dict`: collecting it from the strategy's task, and checking it before a load."""
+"""Saving, validating and converting the distributed strategy's entries in `Spread.state_dict`."""
 
 from collections.abc import Mapping
 
@@ -18,7 +18,11 @@ EDITS = "edits"
 
 
 def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bool) -> dict[str, Tensor]:
-    """Return a host copy of the step count, the weights and the strategy's state."""
+    """Return a CPU copy of the step count, the weights and the distributed strategy's state, for a checkpoint.
+
+    `task` holds that state, and `edits` adds its record of weights that the user has overwritten. Unless the strategy
+    is `built_in` (one of Anabranch's own), first wait for its pending communication.
+    """
     # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
     tensors = task.state(settle=not built_in).tensors | {EDITS: edits.state()}
     copies = {name: copy_to_host(x) for name, x in tensors.items()}
@@ -26,9 +30,10 @@ def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bo
 
 
 def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
-    """Convert a saved `state` from `collect_state` to the `TaskState` from which the strategy restarts.
+    """Convert the checkpoint dictionary `state` to the `TaskState` object from which a strategy resumes training.
 
-    `task` is the strategy's current task, which provides the dtype of the weights and the connection to other sites.
+    `task` represents the running training loop. It provides the dtype to which half-precision tensors are converted
+    and, in fault-tolerant training, the identity of the job.
     """
     steps = int(state["steps"])
     # Earlier releases kept the outer optimizer of a half-precision module in that precision.
@@ -44,7 +49,8 @@ def check_state(
 ) -> None:
     """Raise a `UsageError` unless the saved `state` has the same entries and shapes as the `current` state.
 
-    Extra entries are an error only if the strategy is `built_in`, that is, one of Anabranch's own.
+    Extra entries are an error only if the strategy is `built_in`, that is, one of Anabranch's own. Entries of the extra
+    optimizers that the strategy has registered in `task` are optional.
     """
     optional: tuple[str, ...] = (EDITS, CORRECTION, MEMBERSHIP)
     expected = {name: x for name, x in current.items() if not name.startswith((*optional, "optimizer."))}
@@ -60,7 +66,11 @@ def check_state(
 
 
 def is_replicated(state: Mapping[str, Tensor], task: UserLoopTask, *, built_in: bool) -> bool:
-    """Return whether the saved `state` was equal on all ranks, as it is under "allreduce" or right after a round."""
+    """Return whether the saved `state` was equal on all ranks, so that any rank may load it.
+
+    That holds under "allreduce", or right after a synchronization. `task` knows which entries can differ between ranks.
+    The result is False unless the strategy is `built_in`, that is, one of Anabranch's own.
+    """
     if not built_in:  # a subclass inherits the scopes, but may do more to the weights
         return False
     differing = task.find_rank_specific(name for name in state if not name.startswith(("steps", EDITS, CORRECTION)))

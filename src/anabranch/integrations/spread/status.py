@@ -230,7 +230,7 @@ class StatusExchange:
         return message._replace(announced=edits.loaded and edits.announced, unloaded=unloaded)
 
     def _apply(self, combined: StatusMessage) -> GroupStatus:
-        """Turn `combined`, the merged report of all ranks, into a `GroupStatus`.
+        """Check `combined`, the allreduced status flags of all ranks, and return their summary as a `GroupStatus`.
 
         Raise a `UsageError` if the ranks are at different steps. Otherwise also record which parameters have a gradient
         on any rank and whether any gradient has overflowed, and accept or discard gradients that were sent during the

@@ -1,4 +1,4 @@
-"""The swap of a rank's own weights for the synchronized ones, which `Spread.synchronized` makes and undoes."""
+"""Temporary replacement of a rank's own weights with weights common to all ranks, for `Spread.synchronized`."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -41,8 +41,8 @@ class SynchronizedWeights:
     def swap_in(self, task: UserLoopTask, status: GroupStatus) -> None:
         """Give the module the weights that all ranks would share if training ended now. Collective.
 
-        The strategy that runs on `task` computes them. If it cannot, or if `status` shows that the user has loaded new
-        weights on all ranks, the module gets the mean of the ranks' weights.
+        The distributed strategy computes them through `task.load_final_weights`. If it cannot, or if `status` shows
+        that the user has loaded new weights on all ranks, the module gets the mean of the ranks' weights.
         """
         self.is_active = True
         weights = self._flat.weights
@@ -60,10 +60,10 @@ class SynchronizedWeights:
             self._flat.push()
 
     def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> bool:
-        """Restore this rank's own weights, and return whether the user's edits have prevented that.
+        """Undo `swap_in` by restoring this rank's own weights, unless the user has changed the weights since then.
 
-        If the user has changed the synchronized weights, the module keeps them, and `edits` records the change. This is
-        collective among the shards of a module, unless the rank is `alone` because it has raised an exception.
+        In that case, keep the changed weights, record the change in `edits`, and return True. The call is collective
+        over the ranks that shard the module. Pass `alone=True` to skip the communication, as after an exception.
         """
         swapped = self._swapped
         self._swapped = None

@@ -95,7 +95,7 @@ class WeightEditDetector:
         self.loaded = False
 
     def state(self) -> Tensor:
-        """Return a tensor for checkpoints that holds any detected weight edit and the detection threshold."""
+        """Return the detector's state for a checkpoint: [load_state_dict called, weights overwritten, threshold]."""
         return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
 
     def restore(self, state: Tensor | None) -> None:

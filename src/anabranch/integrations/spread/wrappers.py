@@ -177,10 +177,10 @@ def _class_names(value: object) -> set[str]:
 
 
 class NoSyncHook:
-    """A forward pre-hook that turns off the gradient averaging of `DistributedDataParallel` between spread's ranks.
+    """A forward pre-hook that turns off DDP's gradient averaging, because `spread` synchronizes those ranks instead.
 
-    Closing `undo` turns the averaging back on. A wrapper that averages inside a site, with ranks that the strategy
-    does not connect to this one, is left alone.
+    Closing `undo` turns the averaging back on. A DDP wrapper is left alone if its process group shares at most one rank
+    with `ranks` and differs from it, as when DDP runs inside a machine and `spread` between machines.
 
     Args:
         module: The module that is trained.
@@ -225,7 +225,7 @@ class NoSyncHook:
         """Turn off DDP's gradient averaging if torch's composable `replicate` API was applied to `module`.
 
         `replicate` creates a hidden DDP wrapper and re-enables it in every forward pass, so `no_sync` is not enough. A
-        wrapper that averages only inside one site is left alone.
+        wrapper that averages over other ranks than those that `spread` synchronizes is left alone.
         """
         wrapper = find_hidden_ddp(module)
         if wrapper is not None and self._should_disable(wrapper):
