@@ -22,7 +22,7 @@ from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
 from anabranch.data.tables.column_summary import tabulate_columns
-from anabranch.data.tables.columns import Column, Encoding, is_typed, without_clipping
+from anabranch.data.tables.columns import Column, Encoding, NumberScale, is_typed, without_clipping
 from anabranch.data.tables.decoding import decode_inputs
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
@@ -104,6 +104,35 @@ class Preparation:
         """Return a copy that neither clips far values nor averages unknown categories, so that outliers stand out."""
         return replace(self, encoding=without_clipping(self.encoding))
 
+    def describe_meaning(self) -> dict[str, Any]:
+        """Return, by topic, the JSON-serializable values that decide how training rows become inputs and targets.
+
+        Two datasets with equal values can train one model. Left out are descriptions, and statistics that affect only
+        rows unlike any training row: clipping limits, unknown categories, and the fill value of a complete column.
+        """
+        encoding, scaling = self.encoding, self.scaling
+        numbers = [(column, column.number) for column in encoding if column.number]
+        dates = [
+            [column.name, column.date and asdict(column.date), *_list_scale(x)]
+            for column, x in numbers
+            if column.is_date
+        ]
+        scales = [[column.name, *_list_scale(x)] for column, x in numbers if not column.is_date]
+        # Unscaled columns are left out, so that a difference in the columns is not also one in the scaling.
+        scales = [scale for scale in scales if scale[1:] != [0, 1, None]]
+        factors = None if scaling.changes_nothing else [scaling.scale.tolist(), scaling.shift.tolist()]
+        targets = self.targets and [self.targets.scale.tolist(), self.targets.shift.tolist()]
+        log_offset = self.targets.offset.tolist() if isinstance(self.targets, LogScaling) else None
+        return {
+            "columns": [[column.name for column in encoding] or list(self.columns), self.shape, scaling.ids],
+            "classes": list(self.class_names),
+            "categories": [[x.name, list(x.categories), list(x.slots)] for x in encoding if x.categories],
+            "scaling": [scales, factors, scaling.binary],
+            "fill values": [[column.name, column.fill] for column in encoding if column.indicator],
+            "dates": dates,
+            "target scaling": [targets, log_offset],
+        }
+
     def decode_row(self, inputs: Tensor) -> dict[str, str]:
         """Convert one example's model `inputs` back to its original table row, as a map from column name to text."""
         values = self.scaling.inverse_transform(inputs)
@@ -146,6 +175,10 @@ class Preparation:
         table = TableSchema.from_json(content["table"]) if "table" in content else None
         text = TextReading.from_json(content["text"]) if content.get("text") else None
         return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
+
+
+def _list_scale(number: NumberScale) -> list[Any]:
+    return [number.center, number.spread, number.knots and [*number.knots, number.softness]]
 
 
 def _format_cell(inputs: Tensor, column: Column) -> str:
