@@ -542,7 +542,8 @@ def test_error_for_a_corrupt_checkpoint_names_the_damaged_file(
     for newest in checkpoints(run):  # Damage them all, because resuming falls back to an intact one.
         damage(newest / name)
     message = error_message_of(capsys, 1, "train", "--resume", str(run))
-    assert message.startswith(f"Checkpoint {newest} is damaged ({reason}). Delete")
+    assert message.startswith(f"Checkpoint {newest} is damaged ({reason}).")
+    assert "The run has no intact checkpoint." in message
 
 
 def test_resume_rejects_unsupported_checkpoint_format(run: Path, capsys: Captured) -> None:

@@ -44,4 +44,5 @@ def test_size_of_large_checkpoints_is_reported_once(tmp_path, monkeypatch, caplo
             manager.save(progress, large, TorchCommunicator.single())
 
     (message,) = caplog.messages
-    assert message.startswith("A checkpoint takes 2 MB, and the last 2 are kept")
+    assert message.startswith("A checkpoint takes 2 MB. The last 2 are kept")
+    assert "need up to 6 MB" in message

@@ -17,7 +17,7 @@ from anabranch.training.config.schema import (
     Config,
 )
 from anabranch.training.device import warn_if_device_changed
-from anabranch.training.resume import check_same_settings, inherit_settings, recover_checkpoints
+from anabranch.training.resume import check_resumable, check_same_settings, inherit_settings
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_text
 from anabranch.utils.notices import notice
@@ -64,7 +64,7 @@ def open_fit_directory(
         _check_cluster(folder, cluster, augmented=config.data.augment is not None)
         if cluster:
             _check_placement(folder, tasks_per_node)
-        recover_checkpoints(folder)
+        check_resumable(folder)
     else:
         folder.create(config)
         if cluster:

@@ -37,6 +37,7 @@ from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.callbacks.trackers import TensorBoardWriter, TimeLimit, Tracker
 from anabranch.training.checkpoint.manager import CheckpointManager
+from anabranch.training.checkpoint.selection import select_checkpoint
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
@@ -172,6 +173,9 @@ class ModelWorkload:
         self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback], tokens: TokenMeter | None
     ) -> RunJournal:
         options = self.run.config.run
+        verified = None
+        if self.folder and not self.backend.virtual_time:  # A simulated cluster has selected one, to set its clocks.
+            verified = select_checkpoint(self.folder, get_untimed(comm))
         checkpoints = CheckpointManager(
             self.folder,
             replica.team.rank,
@@ -179,6 +183,7 @@ class ModelWorkload:
             options.checkpoint_seconds,
             replica.may_change,
             sharding=replica.sharding,
+            verified=verified,
         )
         return replica.create_journal(
             comm,

@@ -14,12 +14,7 @@ from typing import Any, TypeVar
 from anabranch.data import SOURCES, Rules
 from anabranch.data.legacy.rules import CURRENT_RULES
 from anabranch.errors import UsageError, flag
-from anabranch.training.checkpoint.format import (
-    TIME_LIMIT,
-    find_time_limited_checkpoint,
-    reopen_checkpoint,
-    set_aside_damaged,
-)
+from anabranch.training.checkpoint.format import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import expand_custom_options
@@ -194,14 +189,11 @@ def check_same_workers(directory: RunDirectory, config: Config) -> None:
         )
 
 
-def recover_checkpoints(directory: RunDirectory) -> None:
-    """Rename the newest checkpoint of an unfinished run if it is damaged, so that the previous one is used.
-
-    Warn if there is no checkpoint to resume from.
-    """
+def check_resumable(directory: RunDirectory) -> None:
+    """Raise if another process is training the run, and warn if there is no checkpoint to resume from."""
     if not directory.summary.exists():
         with directory.lock():
-            set_aside_damaged(directory.checkpoints)
+            pass
     if not list_checkpoints(directory.checkpoints):
         outcome = "training starts again from the beginning"
         if directory.membership.is_file():

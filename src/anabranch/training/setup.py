@@ -10,7 +10,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.training.config.schema import Config
 from anabranch.training.device import measure_matmul_rates, warn_if_device_changed
-from anabranch.training.resume import recover_checkpoints, update_time_limit
+from anabranch.training.resume import check_resumable, update_time_limit
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, claim_run_path
 from anabranch.training.world import check_same_options, check_shared_directory, resolve_server, run_and_sync_errors
@@ -120,7 +120,7 @@ def open_run_directory(run: ResolvedRun, *, resume: bool, overwrite: bool = Fals
     folder = RunDirectory(Path(run.config.run.out or claim_run_path(run.config)))
     if resume:
         warn_if_device_changed(folder, run.config)
-        recover_checkpoints(folder)
+        check_resumable(folder)
     else:
         folder.create(run.config, overwrite=overwrite)
     report_run_directory(folder.path)

@@ -21,19 +21,19 @@
 import hashlib
 import json
 import shutil
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.costs import Account
 from anabranch.errors import CheckpointError
 from anabranch.training.run_directory import list_checkpoints
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.notices import notice
 from anabranch.utils.platforms import rename, sync_folder
 
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
 FORMAT = 4
+DAMAGED_SUFFIX = ".damaged"
 MODEL_FILE = "model.safetensors"
 TIME_LIMIT = "ended_by_time_limit"
 """Key in the summary of a task that ended early. Its value is whether the time limit was the only cause."""
@@ -69,7 +69,10 @@ def get_rank_file(rank: int) -> str:
 
 
 def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
-    """Complete the directory `partial` with the `content` of `state.json`, rename it, and delete older checkpoints."""
+    """Complete the directory `partial` with the `content` of `state.json`, and rename it.
+
+    Older checkpoints are deleted, and so are those that were set aside as damaged.
+    """
     write_json(partial / "state.json", content)
     try:
         shutil.rmtree(final, ignore_errors=True)
@@ -81,6 +84,9 @@ def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
         for old in outdated:
             if old != time_limited:
                 shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
+        for damaged in final.parent.glob(f"*{DAMAGED_SUFFIX}"):
+            if damaged.stem.isdecimal():
+                shutil.rmtree(damaged, ignore_errors=True)
     except OSError as error:
         raise storage_error(final, error) from error
 
@@ -97,7 +103,7 @@ def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
             # Older checkpoints do not record the cause, so check again whether another epoch would exceed the limit.
             task_limit = limit / (len(progress["finished"]) + 1)
             exceeds_limit = task["seconds"] * (task["epochs"] + 1) > task_limit * task["epochs"]
-            if task.get(TIME_LIMIT, exceeds_limit) and not _find_damage(checkpoint):
+            if task.get(TIME_LIMIT, exceeds_limit) and not find_damage(checkpoint):
                 return checkpoint
     return None
 
@@ -127,45 +133,15 @@ def _read_progress(checkpoint: Path) -> dict[str, Any]:
         return {"running": {}}
 
 
-def set_aside_damaged(folder: Path) -> None:
-    """Rename a damaged newest checkpoint to `*.damaged`, so that the run resumes from the previous one.
-
-    This logs a warning. Nothing is renamed unless the previous checkpoint is intact. Call this before any rank loads a
-    checkpoint.
-    """
-    checkpoints = list_checkpoints(folder)[-CHECKPOINTS_KEPT:]
-    if (
-        len(checkpoints) == CHECKPOINTS_KEPT
-        and (damage := _find_damage(checkpoints[-1]))
-        and not _find_damage(checkpoints[0])
-    ):
-        renamed = checkpoints[-1].with_suffix(".damaged")
-        try:
-            shutil.rmtree(renamed, ignore_errors=True)
-            rename(checkpoints[-1], renamed)
-        except OSError as error:
-            raise storage_error(renamed, error) from error
-        notice(f"Checkpoint {checkpoints[-1]} is damaged ({damage}). Resuming from checkpoint {checkpoints[0].name}.")
-
-
-def _find_damage(checkpoint: Path) -> str:
+def find_damage(checkpoint: Path, should_check: Callable[[str], bool] = lambda _: True) -> str:
+    """Return what is wrong with `checkpoint`, or "". `should_check` selects the files to hash by their names."""
     try:
         content = read_state(checkpoint)
-        for name in content["files"]:
+        for name in filter(should_check, content["files"]):
             verify(checkpoint, name, content)
     except _DamagedCheckpointError as error:
         return error.reason
     return ""
-
-
-def load_virtual_times(folder: Path) -> list[Account]:
-    """Load each simulated rank's breakdown of elapsed time from the newest checkpoint in `folder`.
-
-    Return [] if there is no checkpoint, or if it has no simulated times.
-    """
-    checkpoints = list_checkpoints(folder)
-    accounts = read_state(checkpoints[-1])["progress"].get("world") if checkpoints else None
-    return [Account(*account) for account in accounts or []]
 
 
 def get_newest_number(folder: Path) -> int:
@@ -213,7 +189,5 @@ def verify(folder: Path, name: str, content: dict[str, Any]) -> None:
 
 class _DamagedCheckpointError(CheckpointError):
     def __init__(self, folder: Path, reason: str) -> None:
-        super().__init__(
-            f"Checkpoint {folder} is damaged ({reason}). Delete that directory to resume from the previous checkpoint."
-        )
+        super().__init__(f"Checkpoint {folder} is damaged ({reason}). Restore it from a backup.")
         self.reason = reason

@@ -38,19 +38,22 @@ class Checkpoint:
     was_sharded: bool = False
 
 
-def load_newest(folder: Path, rank: int, sharding: Sharding | None = None) -> Checkpoint | None:
+def load_newest(
+    folder: Path, rank: int, sharding: Sharding | None = None, verified: Path | None = None
+) -> Checkpoint | None:
     """Load the newest checkpoint in `folder` with the training state of worker `rank`, or return None if there is none.
 
     With `sharding`, the state is that of this process's part, and all parts of the worker must call this function.
+    `verified` is the result of `select_checkpoint`. If given, that checkpoint is loaded, and not hashed again.
     """
-    checkpoints = list_checkpoints(folder)
+    checkpoints = [verified] if verified else list_checkpoints(folder)
     if not checkpoints:
         return None
     newest = checkpoints[-1]
     content = read_state(newest)
     stored = RowOffsets.from_json(content["sharding"]) if "sharding" in content else None
     files = _Files(newest, content, stored.parts if stored else 1)
-    files.verify(rank, sharding, with_first=bool(stored and not sharding))
+    files.verify(rank, sharding, with_first=bool(stored and not sharding), only_unlisted=bool(verified))
     model, parts = read_tensor_file(newest / MODEL_FILE), files.read_worker(rank)
     if sharding:
         source = stored or RowOffsets.divide(sharding.layout.shapes, 1)
@@ -84,11 +87,16 @@ class _Files:
     def _get_replicated(self, file: str) -> list[str]:
         return list(self.content.get("replicated", {}).get(file, ()))
 
-    def verify(self, worker: int, sharding: Sharding | None, *, with_first: bool) -> None:
-        """Verify the files that `worker` needs, and `with_first` those of worker 0. Its parts divide the work."""
+    def verify(self, worker: int, sharding: Sharding | None, *, with_first: bool, only_unlisted: bool) -> None:
+        """Verify the files that `worker` needs, and `with_first` those of worker 0. Its parts divide the work.
+
+        With `only_unlisted`, skip the files for which `state.json` has a checksum.
+        """
         files = self._list_files(worker)
         first = self._list_files(0) if worker and (with_first or any(map(self._get_replicated, files))) else []
         names = [MODEL_FILE, *files, *first]
+        if only_unlisted:
+            names = [name for name in names if name not in self.content["files"]]
         problem = ""
         try:
             for name in names[sharding.comm.rank :: sharding.comm.size] if sharding else names:

@@ -1,8 +1,7 @@
 """When checkpoints are written, and what each rank contributes to them.
 
 The ranks first agree on what each one stores. Each then writes its own file, usually in the background while training
-continues. The modules beside this one have the details: `checkpoint_format`, `checkpoint_writer`, `checkpoint_loading`
-and `checkpoint_shards`.
+continues. The modules beside this one have the details: `format`, `writer`, `selection`, `loading` and `shards`.
 """
 
 import json
@@ -28,9 +27,9 @@ from anabranch.training.checkpoint.format import (
     Progress,
     get_newest_number,
     get_rank_file,
-    load_virtual_times,
 )
 from anabranch.training.checkpoint.loading import complete_model, load_newest, select_unchanged
+from anabranch.training.checkpoint.selection import load_virtual_times
 from anabranch.training.checkpoint.shards import Sharding
 from anabranch.training.checkpoint.writer import Write, remove_partial_checkpoints, wait_for_writes
 from anabranch.training.run_directory import RunDirectory
@@ -91,6 +90,7 @@ class CheckpointManager:
         interval: Minimum number of seconds between two checkpoints.
         may_change: Function that returns whether training may create or resize the model tensor with a given name.
         sharding: How FSDP shards this worker. All of its parts must create their managers together.
+        verified: Checkpoint that `select_checkpoint` has returned. Default: the newest, which is then verified here.
 
     Attributes:
         restored: Checkpoint from which the run resumes, or None for a new run. Its model has what `get_model` returns.
@@ -104,11 +104,12 @@ class CheckpointManager:
         interval: float,
         may_change: Callable[[str], bool] = lambda _: False,
         sharding: Sharding | None = None,
+        verified: Path | None = None,
     ) -> None:
         self.folder, self._get_model, self._interval = folder, get_model, interval
         self._sharding = sharding = sharding and replace(sharding, comm=get_untimed(sharding.comm))
         is_leader = rank == 0 and not (sharding and sharding.comm.rank)
-        self.restored = load_newest(folder.checkpoints, rank, sharding) if folder else None
+        self.restored = load_newest(folder.checkpoints, rank, sharding, verified) if folder else None
         self._omitted: dict[str, str] = {}
         if self.restored and folder:
             self.restored = complete_model(self.restored, get_model(), folder, may_change, sharding, is_leader)
@@ -261,9 +262,11 @@ def _report_large_size(checkpoint: Path) -> bool:
     """Log how much disk space the run's checkpoints take if `checkpoint` is large, and return whether it is."""
     size = sum(file.stat().st_size for file in checkpoint.iterdir())
     if size >= LARGE_CHECKPOINT_BYTES:
+        peak = format_memory_size((CHECKPOINTS_KEPT + 1) * size)
         free = format_memory_size(get_free_bytes(checkpoint))
         logger.info(
-            f"A checkpoint takes {format_memory_size(size)}, and the last {CHECKPOINTS_KEPT} are kept ({free} free). "
+            f"A checkpoint takes {format_memory_size(size)}. The last {CHECKPOINTS_KEPT} are kept while the next is "
+            f"written, so they need up to {peak} ({free} free). "
             "After the run, `anabranch runs --clean` frees the space."
         )
     return size >= LARGE_CHECKPOINT_BYTES
