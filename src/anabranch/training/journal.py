@@ -402,6 +402,10 @@ class RunJournal(NullJournal):
         self._is_periodic = False
         self._checkpoints.save(progress, state, get_untimed(comm), wait=wait)
 
+    def wait_for_checkpoint(self) -> None:
+        """Wait until a checkpoint that is being written in the background is complete. All ranks must call this."""
+        self._checkpoints.finish()
+
     def failover_state(self) -> dict[str, Any]:
         return {"running": self._running, "recorded": self._recorder.state() if self._recorder else None}
 

@@ -51,6 +51,7 @@ def find_entries(folder: Path) -> Iterator[Entry]:
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         if (run := RunDirectory(path)).is_run():
             yield describe_run(run)
+            folders[:] = [name for name in folders if name != run.kept.name]
         elif {sweep.conditions.name, sweep.cluster.name} <= {*files}:
             yield _describe_experiment(path, "sweep", sweep.results.name)
             folders[:] = [name for name in folders if not name.startswith("workers-")]

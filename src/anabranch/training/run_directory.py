@@ -6,6 +6,7 @@
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     membership.jsonl     for a site of a job: one line per round, and per admission of this site
     checkpoints/000007/  the newest checkpoints (see `checkpoint/format.py`)
+    kept/LABEL/          the run as it was at one checkpoint (see `keep_newest_checkpoint`)
     frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model
@@ -32,7 +33,7 @@ from anabranch.errors import CheckpointError, StorageError, UsageError, flag
 from anabranch.utils.files import make_folder, path_exists, storage_error, write_json, write_text
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, try_lock
+from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, rename, sync_folder, try_lock
 from anabranch.utils.toml import read_tables
 
 if TYPE_CHECKING:
@@ -96,6 +97,11 @@ class RunDirectory:
     def checkpoints(self) -> Path:
         """Path of the directory of checkpoints."""
         return self.path / "checkpoints"
+
+    @property
+    def kept(self) -> Path:
+        """Path of the directory of kept checkpoints. It is not in `own_paths`, so overwriting the run leaves it."""
+        return self.path / "kept"
 
     @property
     def frozen(self) -> Path:
@@ -273,6 +279,43 @@ class RunDirectory:
         """Store the results, which marks the run as finished."""
         write_json(self.summary, summary)
 
+    def keep_newest_checkpoint(self, label: str) -> Path | None:
+        """Preserve the newest complete checkpoint in `kept/LABEL`, and return that path, or None without a checkpoint.
+
+        The result is a run directory that can be resumed, and that nothing deletes. If the name is taken, a number is
+        appended. No checkpoint may be in flight, because its completion deletes older ones.
+        """
+        checkpoints = list_checkpoints(self.checkpoints)
+        if not checkpoints:
+            return None
+        name = FORBIDDEN_IN_FILE_NAMES.sub("-", label).replace("/", "-").strip(".") or "checkpoint"
+        paths = (self.kept / (name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
+        final = next(path for path in paths if not os.path.lexists(path))
+        partial = self.kept / ".partial"
+        try:
+            shutil.rmtree(partial, ignore_errors=True)
+            self._copy_run(checkpoints[-1], partial)
+            rename(partial, final)
+            sync_folder(self.kept)
+            sync_folder(self.path)
+        except OSError as error:
+            shutil.rmtree(partial, ignore_errors=True)
+            raise storage_error(final, error) from error
+        return final
+
+    def _copy_run(self, checkpoint: Path, target: Path) -> None:
+        """Fill the new directory `target` with what a run needs to resume from `checkpoint`."""
+        copied_checkpoint = target / checkpoint.relative_to(self.path)
+        copied_checkpoint.mkdir(parents=True)
+        for file in filter(Path.is_file, (*checkpoint.iterdir(), self.frozen)):
+            _link_or_copy(file, target / file.relative_to(self.path))
+        # A link would share the lock on the settings, and later changes to the logs.
+        small_files = self.config, self.environment, self.data, self.cluster, self.steps, self.membership
+        for file in filter(Path.is_file, small_files):
+            _copy_to_disk(file, target / file.name)
+        for folder in (copied_checkpoint, copied_checkpoint.parent, target):
+            sync_folder(folder)
+
     def delete_results(self) -> None:
         """Delete the summary and the files derived from it, so that the run counts as unfinished."""
         for path in (self.summary, self.evaluation, self.report):
@@ -399,6 +442,19 @@ class SweepDirectory:
     def find_runs(self) -> list[RunDirectory]:
         """Return the runs that have started, sorted by name."""
         return [run for path in sorted(self.path.glob("workers-*")) if (run := RunDirectory(path)).config.is_file()]
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # Some file systems have no hard links.
+        _copy_to_disk(source, target)
+
+
+def _copy_to_disk(source: Path, target: Path) -> None:
+    shutil.copyfile(source, target)
+    with target.open("rb+") as file:
+        os.fsync(file.fileno())
 
 
 def default_run_path(config: "Config") -> Path:
