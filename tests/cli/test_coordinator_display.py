@@ -8,16 +8,16 @@ from anabranch.comm.membership.store_client import Heartbeat
 
 
 def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
-    alone = Job(attempt="2", members=["a#1"], dropped={"b#1": "its process exited"}, roster=["a#1#0", "b#2#0"])
+    alone = Job(attempt="2", members=["a#1"], dropped={"b#1": "its process exited"}, roster={"a#1": "", "b#2": ""})
     states = [
         (Job(attempt="1", members=["a#1", "b#1"]), {}),
         (alone, {}),
-        (alone, {"b#2#0": Heartbeat({"waits": "terms"})}),
+        (alone, {"b#2#0": Heartbeat({"waits": True})}),
         (alone, {}),  # between waiting and membership
         (Job(attempt="3", members=["a#1", "b#2"]), {}),
         (Job(attempt="4", members=["a#1"]), {}),
     ]
-    client = SimpleNamespace()
+    client = SimpleNamespace(has_older_sites=False)
 
     def wait(_seconds):
         if not states:

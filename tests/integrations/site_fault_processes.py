@@ -54,12 +54,12 @@ def intercept(owner, name, number, action, applies=lambda *_: True):
     """Call `action` before that call of a method or function, counted from 1, to which `applies` says yes."""
     original, calls = getattr(owner, name), []
 
-    def wrapper(*arguments):
+    def wrapper(*arguments, **keywords):
         if applies(*arguments):
             calls.append(None)
             if len(calls) == number:
                 action()
-        return original(*arguments)
+        return original(*arguments, **keywords)
 
     setattr(owner, name, wrapper)
 

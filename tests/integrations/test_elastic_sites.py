@@ -10,7 +10,7 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
-from anabranch.comm.membership import store_client
+from anabranch.comm.membership import admission, store_client
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
@@ -207,7 +207,9 @@ def test_coordinator_can_be_restarted_without_losing_a_round(coordinator):
 
 @pytest.mark.parametrize("strategy", ["diloco", "streaming-diloco --compress none"])
 @pytest.mark.parametrize("saved_at", [(10, 10), (5, 12), (12, None)])
-def test_sites_resume_from_the_newest_state(strategy, saved_at, coordinator):
+def test_sites_resume_from_the_newest_state(strategy, saved_at, coordinator, monkeypatch):
+    if None in saved_at:  # The job waits in vain for a second saved state.
+        monkeypatch.setattr(admission, "GRACE_TIMEOUTS", 0.1)
     states = {}
 
     def make_hook(site):
@@ -243,8 +245,7 @@ def test_site_that_returns_after_the_end_does_not_train_another_model(has_state,
 
 def test_coordinator_of_a_finished_job_serves_its_sites_again_or_another_job(coordinator):
     train(coordinator, 0, min_replicas=1)
-    with pytest.raises(CommunicationError, match="restart the coordinator"):
-        train(coordinator, 1, min_replicas=1)
+    assert list_contributors(train(coordinator, 1, min_replicas=1)) == ["1"] * 4
     assert list_contributors(train(coordinator, 0, min_replicas=1)) == ["0"] * 4
     assert list_contributors(train(coordinator, 1, min_replicas=1, every=8)) == ["1"] * 2
 

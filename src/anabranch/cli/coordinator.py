@@ -13,8 +13,8 @@ from typing import Annotated
 import tyro
 from torch.distributed import TCPStore
 
-from anabranch.comm.membership.job import Job, get_name, get_site
-from anabranch.comm.membership.store_client import Coordinator, Heartbeat, StoreClient
+from anabranch.comm.membership.job import Job, get_name
+from anabranch.comm.membership.store_client import OLDER_SITES, Coordinator, Heartbeat, StoreClient
 from anabranch.errors import UsageError
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, format_count, format_name_list, wrap_lines
@@ -22,7 +22,7 @@ from anabranch.utils.notices import notice
 
 DESCRIPTION = """\
 Each site then runs `anabranch train --join HOST:PORT --site NAME`, or calls spread(..., store="HOST:PORT").
-The weights travel directly between the sites. The coordinator stores nothing, and can be restarted at any time.
+The weights travel directly between the sites. The coordinator stores no weights, and can be restarted at any time.
 """
 _REFRESH_SECONDS, _REPEAT_SECONDS, _LONG_WAIT_SECONDS = 0.25, 30.0, 2.0
 
@@ -89,7 +89,11 @@ def _watch(client: StoreClient, stopped: threading.Event) -> None:
     """Print the sites whenever their situation changes, and now and then while they make progress."""
     attempt, waits_since, printed, printed_at = "", 0.0, None, 0.0
     members, lost, dropped = set[str](), set[str](), set[str]()
+    has_warned = False
     while not stopped.wait(_REFRESH_SECONDS):
+        if client.has_older_sites and not has_warned:
+            has_warned = True
+            notice(f"{OLDER_SITES} Their job is not shown here.")
         if (job := client.job) is None or not job.attempt:
             continue
         now = time.monotonic()
@@ -115,18 +119,18 @@ def _watch(client: StoreClient, stopped: threading.Event) -> None:
 def describe_sites(job: Job, heartbeats: Mapping[str, Heartbeat], *, is_held_up: bool) -> list[tuple[str, str, str]]:
     """Return the name, the step and the activity of each site. `is_held_up` tells that a round takes long."""
     absent, rows = job.list_absent(), []
-    for site in dict.fromkeys([*job.members, *map(get_site, job.roster)]):
+    for site in dict.fromkeys([*job.members, *job.roster]):
         of_site = [heartbeats.get(process, Heartbeat()) for process in job.list_processes(site)]
         step = of_site[0].status.get("step")
         is_silent = max(heartbeat.silence for heartbeat in of_site) > _LONG_WAIT_SECONDS
         if site not in job.members:
             if is_silent or not of_site[0].status.get("waits"):
                 continue
-            activity = "waits to be admitted"
+            activity = _describe_outsider(job, of_site[0])
         elif is_silent:
             activity = "silent"
         elif site == job.receiver:
-            activity = f"receives the state of {get_name(job.members[0])}"
+            activity = f"receives the state of {get_name(job.sender)}"
         elif missing := of_site[0].status.get("missing"):
             activity = f"waits for {missing} more to join"
         elif is_held_up and site not in absent:
@@ -135,6 +139,14 @@ def describe_sites(job: Job, heartbeats: Mapping[str, Heartbeat], *, is_held_up:
             activity = "trains"
         rows.append((get_name(site), f"step {step:,}" if isinstance(step, int) else "", activity))
     return rows
+
+
+def _describe_outsider(job: Job, heartbeat: Heartbeat) -> str:
+    if not job.members:
+        return "waits for a site with a checkpoint"
+    if missed := [get_name(site) for site in heartbeat.status.get("misses", ()) if site in job.members]:
+        return f"cannot reach {format_name_list(missed)}"
+    return "waits to be admitted"
 
 
 def _print(text: str) -> None:

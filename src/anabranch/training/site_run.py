@@ -3,9 +3,9 @@
 import json
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,10 +16,11 @@ from torch import nn
 from anabranch.comm.base import Communicator, get_link_usage, get_untimed
 from anabranch.comm.membership.job import Position, make_token
 from anabranch.comm.membership.member import Hooks, Membership, Record
-from anabranch.comm.membership.protocol import SiteSettings
+from anabranch.comm.membership.settings import SiteSettings
 from anabranch.comm.membership.store_client import Coordinator
 from anabranch.comm.tensors import broadcast_text
 from anabranch.data.examples import Rows
+from anabranch.errors import StorageError, flag
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
@@ -39,7 +40,22 @@ from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
 _OWN_OPTIONS = ("device", "dtype", "products", "eval_every")  # They may suit each site's machines.
-_SHARED_PREPARATION = ("class_names", "columns", "encoding", "scaling", "shape", "targets")
+_DATA_SETTING = "the hash of the data's {}"
+_DATA_REMEDIES = {
+    "columns": "Give all sites the same columns in the same order",
+    "classes": "Give each site training examples of every class, with the same labels",
+    "categories": "Give all sites the same categories, each in at least 5 training rows, or encode them as numbers",
+    "scaling": f"Each site fits the scaling to its own rows. Scale the data beforehand, and pass {flag('scale')} none",
+    "fill values": "Each site fills missing values with its own median. Fill them beforehand, alike at all sites",
+    "dates": "Each site scales dates to its own range. Convert them to numbers beforehand, or leave them out",
+    "target scaling": (
+        "Built-in models scale the targets by each site's own rows. Use your own module, or give all sites the same "
+        "table and name them 0/N, 1/N and so on"
+    ),
+}
+_REMEDIES = {_DATA_SETTING.format(topic): remedy for topic, remedy in _DATA_REMEDIES.items()} | {
+    "batch_size": f"Give all sites the same {flag('batch_size')}. Its default depends on the N in {flag('site')} K/N"
+}
 _INTERVALS = "evaluation intervals"
 
 
@@ -66,6 +82,7 @@ class SiteRun:
     replica: ModelReplica
     journal: RunJournal
     display: Display
+    _checked_names: set[str] = field(default_factory=set, init=False)
 
     @property
     def _name(self) -> str:
@@ -98,6 +115,10 @@ class SiteRun:
                     sites.save(comm)
                     raise task.interrupted(signal_number)
 
+            def keep() -> str:
+                sites.save(comm)
+                return self._keep_checkpoint(f"round-{membership.protocol.position.round}")
+
             def run_strategy() -> None:
                 nonlocal strategy
                 sites.attach(task, get_roles(task))
@@ -106,7 +127,7 @@ class SiteRun:
                 for _ in iter_steps(strategy, task, comm):
                     pass
 
-            membership.hooks = Hooks(begin_wait, check_stop)
+            membership.hooks = Hooks(begin_wait, check_stop, keep)
             while received := sites.catch_new_state(run_strategy):
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)
@@ -147,6 +168,7 @@ class SiteRun:
             is_fixed=exchange_of(strategy).sites == "fixed",
             site_rank=ranks.rank,
             site_size=ranks.size,
+            remedies=_REMEDIES,
         )
         return Membership(settings, Position(int(token, 16), 0, 0), ranks.allreduce, self._record)
 
@@ -163,13 +185,35 @@ class SiteRun:
         if config.training.max_steps is None:
             shared_settings["the number of steps in an epoch"] = str(task.shard.steps)
         if preparation:
-            parts = {name: x for name, x in preparation.as_json().items() if name in _SHARED_PREPARATION}
-            shared_settings["the hash of the data's scaling and classes"] = _hash_text(
-                json.dumps(parts, sort_keys=True)
-            )
+            for topic, values in preparation.describe_meaning().items():
+                shared_settings[_DATA_SETTING.format(topic)] = _hash_text(json.dumps(values))
         return shared_settings
 
+    def _keep_checkpoint(self, label: str) -> str:
+        """Preserve the newest checkpoint under `label`, and return its path, or "" if there is none. Collective."""
+        self.journal.wait_for_checkpoint()
+        if not (self.folder and self.ranks.rank == 0):
+            return ""
+        try:
+            return str(self.folder.keep_newest_checkpoint(label) or "")
+        except StorageError as error:
+            notice(str(error))
+            return ""
+
+    def _check_parts(self, members: Sequence[str]) -> None:
+        """Warn once about each of the `members` whose name divides the data into another number of parts."""
+        own = parse_site_part(self._name)
+        for name in members:
+            if own and name not in self._checked_names and (part := parse_site_part(name)) and part[1] != own[1]:
+                notice(
+                    f"This site reads one of {own[1]} parts of the data, but the site {name} reads one of {part[1]}, so "
+                    f"their examples overlap. Give all sites the same N in {flag('site')} K/N."
+                )
+        self._checked_names.update(members)
+
     def _record(self, entry: Record) -> None:
+        if self.ranks.rank == 0:
+            self._check_parts(entry.get("members", ()))
         if self.folder and self.ranks.rank == 0:
             self.folder.append_membership(entry)
 

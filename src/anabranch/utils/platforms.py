@@ -78,6 +78,19 @@ def get_boot_id() -> str:
     return BOOT_ID.read_text(encoding="utf-8").strip() if BOOT_ID.exists() else platform.node()
 
 
+def find_interface_address(name: str) -> str:
+    """Return the IPv4 address of the network interface `name`, or "" if it has none or the system cannot tell."""
+    if sys.platform == "win32":
+        return ""
+    import fcntl
+    import socket
+
+    request = 0x8915 if IS_LINUX else 0xC0206921  # SIOCGIFADDR
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        return socket.inet_ntoa(fcntl.ioctl(probe, request, name.encode()[:15].ljust(40, b"\0"))[20:24])
+    return ""
+
+
 def is_root() -> bool:
     """Return whether this process runs as the POSIX user root."""
     return not IS_WINDOWS and os.geteuid() == 0

@@ -5,10 +5,14 @@ Each name is looked up only when it is used, so a release that removes one disab
 `distributed/work.py` confine their own private names. `tests/test_private_names.py` rejects them anywhere else.
 """
 
+import ctypes
 import importlib
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -266,6 +270,19 @@ def make_gloo_options(devices: Sequence[object], timeout: timedelta) -> object:
     options._devices = list(devices)
     set_timeout(options, timeout)
     return options
+
+
+def hide_native_warnings() -> None:
+    """Make torch's C++ code log only errors, unless the user has set TORCH_CPP_LOG_LEVEL.
+
+    torch reads that variable only when it is imported, and has no function that sets the level later.
+    """
+    if "TORCH_CPP_LOG_LEVEL" in os.environ:
+        return
+    for path in (Path(torch.__file__).parent / "lib").glob("libc10.*"):
+        with suppress(OSError, ValueError):
+            level = ctypes.c_int.in_dll(ctypes.CDLL(str(path)), "FLAGS_caffe2_log_level")
+            level.value = max(level.value, 2)
 
 
 def set_timeout(options: Any, timeout: timedelta) -> None:

@@ -56,5 +56,5 @@ def _iter_changes(log: Sequence[Json]) -> Iterator[tuple[str, str]]:
         if new := [name for name in entry["members"] if name not in members or name in entry["dropped"]]:
             yield step, f"{', '.join(new)} took part from this round on."
         idle = [name for name in entry["members"] if name not in entry["contributors"]]
-        yield from ((step, f"The update of {name} was not finite.") for name in idle)
+        yield from ((step, f"The update of {name} was not finite, or far too large.") for name in idle)
         members = entry["members"]

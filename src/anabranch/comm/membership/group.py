@@ -3,44 +3,35 @@
 import json
 import math
 import threading
-import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, wait
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 from torch.distributed import Store, Work
 
-from anabranch.comm.long_link import LinkMeter, LongLink, choose_connections
+from anabranch.comm.base import Request
+from anabranch.comm.long_link import MAX_CONNECTIONS, LinkMeter, LongLink, choose_connections
 from anabranch.comm.membership.job import Job
-from anabranch.comm.membership.store_client import StoreClient
-from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect, make_group
+from anabranch.comm.membership.peers import Peers
+from anabranch.comm.membership.system import Workers
+from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect
 from anabranch.comm.torch.link import GlooLink
 from anabranch.comm.torch.messages import DTYPES
 from anabranch.errors import CommunicationError
 
-T = TypeVar("T")
-
 _MAX_HEADER_BYTES = 16 << 20
 _PINNED_BYTES = 16 << 20
-_MAX_CONNECTIONS = 64
-
-
-def run_in_background(function: Callable[[], T]) -> Future[T]:
-    """Call `function` in a thread that does not keep the process alive."""
-    future = Future[T]()
-
-    def run() -> None:
-        try:
-            with torch.no_grad():
-                future.set_result(function())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True, name="anabranch sites").start()
-    return future
+_PIECE_BYTES = 16 << 20
+_SENT_AHEAD_BYTES = 64 << 20
+_PING_TAG = 2**30
+_PING_SECONDS = 1.0
+_CLOSED = "The connections to the other sites were closed."
 
 
 def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
@@ -56,27 +47,29 @@ def copy_in_pieces(out: Tensor, x: Tensor) -> Tensor:
 class Connections:
     """The Gloo connections from this process to its peers at the other sites (machines or clusters) of a training job.
 
-    The peers are the processes with the same `site_rank`, the rank within a site. There are `size` sites, `rank` is
-    this site's index, and `address` is this process's IP address. Addresses are exchanged through `client`, under the
-    unique `name`. Another thread may close the connections, which makes every pending wait raise a `RuntimeError`.
+    `sites` has the IDs of the connected sites, including this one, and `name` is unique to these connections in `job`.
+    Their threads are started by `workers`. Another thread may close the connections, which makes every pending wait
+    raise a `RuntimeError`.
+
+    While they are open, the sites ping each other on every connection. That keeps firewalls from forgetting it, and
+    tells a peer that is still preparing its data from a broken link.
 
     Attributes:
-        active_at: The time at which a transfer last completed.
+        messages: The number of messages that have been sent or received, apart from pings.
+        pings: The number of times that all peers have answered a ping.
     """
 
-    def __init__(
-        self, client: StoreClient, job: Job, name: str, site_rank: int, rank: int, size: int, address: str
-    ) -> None:
+    def __init__(self, peers: Peers, workers: Workers, job: Job, name: str, sites: Sequence[str]) -> None:
         self.name = name
-        self.active_at = time.monotonic()
-        self.is_closed = False
-        self._client = client
-        self._site_rank = site_rank
-        self._rank = rank
-        self._size = size
-        self._address = address
+        self.messages = 0
+        self.pings = 0
+        self._peers = peers
+        self._workers = workers
+        self._sites = list(sites)
         self._round_trip = job.round_trip
-        self._count = min(job.connections or choose_connections(job.round_trip, max(2, size)) or 1, _MAX_CONNECTIONS)
+        count = job.connections or choose_connections(job.round_trip, max(2, len(sites))) or 1
+        self._count = min(count, MAX_CONNECTIONS)
+        self._closed = peers.client.system.make_event()
         self._groups: list[Future[ProcessGroup]] = []
         self._link: GlooLink | None = None
 
@@ -85,50 +78,80 @@ class Connections:
 
         The first call establishes the connections, so every one of the sites must make it.
         """
-        if self._link is None:
+        if (link := self._link) is None:
             # One group with all connections would make them one after the other, in several round trips each.
-            self._groups = [run_in_background(lambda n=n: self._connect(n)) for n in range(self._count)]  # type: ignore[misc]
-            wait(self._groups)
-            for group in self._groups:
-                group.result()
-            self._link = GlooLink(cast(ProcessGroup, self), self._count, self._round_trip, meter)
-        return self._link
+            groups = [self._workers.start(partial(self._connect, number)) for number in range(self._count)]
+            self._groups = groups
+            try:
+                self._peers.client.system.wait(groups)
+                for group in groups:
+                    group.result()
+                link = GlooLink(cast(ProcessGroup, self), self._count, self._round_trip, meter)
+                self._link = link
+                self._workers.start(self._keep_alive)
+            finally:
+                if self._closed.is_set():  # `close` may have run before the groups were known.
+                    self.close()
+        return link
 
     def close(self) -> None:
         """Close the Gloo connections to the other sites, including those that are still being established."""
-        self.is_closed = True
-        for group in self._groups:
+        self._closed.set()
+        groups = self._groups
+        # The link refers to this object. Without these references, the groups end their threads at once.
+        self._groups = []
+        self._link = None
+        for group in groups:
             group.add_done_callback(lambda made: None if made.exception() else disconnect(made.result(), 1))
 
     def _connect(self, number: int) -> ProcessGroup:
-        store = _LogStore(self._client, self)  # Python must keep it alive while Gloo calls it.
-        rendezvous = Rendezvous(store, self._rank, self._size, self._address, self._client.timeout)
-        group = make_group(rendezvous, f"{self._site_rank}.{number}", self._rank, self._size, 1)
-        if self.is_closed:
-            disconnect(group, 1)
-        return group
+        peers = self._peers
+        host = peers.host
+        others = [site for site in self._sites if site != peers.site]
+        store = _PeerStore(peers, self.name, host, others, self._closed)  # It must stay alive while Gloo calls it.
+        rendezvous = Rendezvous(store, self.rank(), self.size(), host, peers.client.timeout)
+        return peers.network.make_group(rendezvous, str(number))
+
+    def _keep_alive(self) -> None:
+        peers = [peer for peer in range(self.size()) if peer != self.rank()]
+        ends = [(number, peer) for number in range(self._count) for peer in peers]
+        sent, *received = torch.zeros(len(ends) + 1, 1, dtype=torch.uint8, device="cpu")
+        with suppress(RuntimeError):  # The next exchange meets the same error.
+            while not self._closed.wait(min(_PING_SECONDS, self._peers.client.timeout / 4)):
+                works = []
+                for (number, peer), out in zip(ends, received, strict=True):
+                    works.append(self._get_group(number).recv([out], peer, _PING_TAG))
+                    works.append(self._get_group(number).send([sent], peer, _PING_TAG))
+                for work in works:
+                    work.wait(GLOO_TIMEOUT)
+                self.pings += 1
+
+    def _get_group(self, tag: int) -> ProcessGroup:
+        if not (groups := self._groups):
+            raise RuntimeError(_CLOSED)
+        return groups[tag % self._count].result()
 
     # The part of a process group that `GlooLink` uses.
 
     def rank(self) -> int:
         """Return the number of this site among the connected sites."""
-        return self._rank
+        return self._sites.index(self._peers.site)
 
     def size(self) -> int:
         """Return the number of connected sites, including this one."""
-        return self._size
+        return len(self._sites)
 
     def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> "_WatchedWork":
         """Start sending `tensors` to the site with the number `to`. The `tag` selects the connection."""
-        return _WatchedWork(self, self._groups[tag % self._count].result().send(tensors, to, tag))
+        return _WatchedWork(self, self._get_group(tag).send(tensors, to, tag))
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> "_WatchedWork":
         """Start receiving `tensors` from the site with the number `source`. The `tag` selects the connection."""
-        return _WatchedWork(self, self._groups[tag % self._count].result().recv(tensors, source, tag))
+        return _WatchedWork(self, self._get_group(tag).recv(tensors, source, tag))
 
 
 class _WatchedWork:
-    """A Gloo send or receive that records when it completes, so that the protocol can detect a stalled link."""
+    """A Gloo send or receive that is counted when it completes, so that the protocol can detect a stalled link."""
 
     def __init__(self, connections: Connections, work: Work) -> None:
         self._connections = connections
@@ -136,42 +159,48 @@ class _WatchedWork:
 
     def wait(self) -> None:
         self._work.wait(GLOO_TIMEOUT)
-        self._connections.active_at = time.monotonic()
+        self._connections.messages += 1
 
 
-class _LogStore(Store):
-    """A `torch.distributed.Store` through which Gloo exchanges addresses, backed by the training job's event log.
+class _PeerStore(Store):
+    """A `torch.distributed.Store` through which Gloo exchanges addresses with the sites `others`, over plain sockets.
 
-    Unlike with a `TCPStore`, closing the connections ends a wait for an address.
+    Gloo can crash the process if a connection fails. So it gets a peer's address only once this process has connected
+    to the same host. `name` is that of the connections, `host` is this process's address in them, and the event
+    `closed` ends every wait.
     """
 
-    def __init__(self, client: StoreClient, connections: Connections) -> None:
+    def __init__(self, peers: Peers, name: str, host: str, others: Sequence[str], closed: threading.Event) -> None:
         super().__init__()
-        self._client = client
-        self._connections = connections
-        self._own = dict[str, str]()
+        self._peers = peers
+        self._name = name
+        self._host = host
+        self._others = others
+        self._closed = closed
+        self._own = dict[str, bytes]()
+        self._deliveries = dict[str, Future[str]]()
 
     def set(self, key: str, value: Any) -> None:
-        self._own[key] = (value.encode() if isinstance(value, str) else bytes(value)).hex()
-        self._post_missing({})
+        self._own[key] = value.encode() if isinstance(value, str) else bytes(value)
+        entry = {"key": f"{self._name} {key}", "host": self._host, "value": self._own[key].hex()}
+        self._deliveries = {site: self._peers.deliver(site, entry, self._closed) for site in self._others}
 
     def get(self, key: str) -> bytes:
-        job = self._client.job
-        name = self._connections.name
-        while key not in (known := (job.addresses.get(name, {}) if job else {})) | self._own:
-            if self._connections.is_closed:
-                raise RuntimeError("The connections to the other sites were closed while Gloo was still connecting.")
-            self._post_missing(known)
-            job = self._client.wait(job)
-        return bytes.fromhex((known | self._own)[key])
+        def find() -> bytes | None:
+            if self._closed.is_set():
+                raise RuntimeError(_CLOSED)
+            entry = self._peers.get_entry(f"{self._name} {key}")
+            # Gloo begins to connect before it has read all addresses, so the slowest peer decides.
+            if entry is None or not all(delivery.done() for delivery in self._deliveries.values()):
+                return None
+            delivery = self._deliveries.get(entry.site)
+            return entry.value if delivery and delivery.result() == entry.host else None
+
+        return self._own[key] if key in self._own else self._peers.wait_for(find)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002
         for key in keys:
             self.get(key)
-
-    def _post_missing(self, known: Mapping[str, str]) -> None:
-        for key in self._own.keys() - known.keys():
-            self._client.post({"kind": "address", "group": self._connections.name, "key": key, "value": self._own[key]})
 
 
 def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> None:
@@ -182,16 +211,37 @@ def send_state(link: LongLink, steps: int, tensors: Mapping[str, Tensor]) -> Non
     layout = {name: [DTYPES.index(x.dtype), list(x.shape)] for name, x in tensors.items()}
     header = torch.frombuffer(bytearray(json.dumps(layout).encode()), dtype=torch.uint8)
     link.gather_small(torch.tensor([steps, len(header)], device="cpu"))
-    sends = [link.isend(header, 1)]
-    for x in tensors.values():
-        flat = x.detach().reshape(-1).contiguous()
-        if not flat.is_cpu:
-            while len(sends) > 1:  # Only two tensors are on the host at a time.
-                sends.pop(0).wait()
-            flat = copy_in_pieces(torch.empty_like(flat, device="cpu"), flat)
-        sends.append(link.isend(flat, 1))
-    for send in sends:
-        send.wait()
+
+    def start_sends() -> Iterator[tuple[Request, int]]:
+        yield link.isend(header, 1), 0
+        for x in tensors.values():
+            for piece in _split(x.detach().reshape(-1).contiguous()):
+                on_host = piece if piece.is_cpu else copy_in_pieces(torch.empty_like(piece, device="cpu"), piece)
+                yield link.isend(on_host, 1), piece.nbytes
+
+    _run_in_window(start_sends(), _SENT_AHEAD_BYTES)
+
+
+def _split(x: Tensor) -> tuple[Tensor, ...]:
+    return torch.split(x, _PIECE_BYTES // x.itemsize)
+
+
+def _run_in_window(requests: Iterator[tuple[Request, int]], limit: int) -> None:
+    """Wait for all `requests`, each of which comes with its bytes, and start the next only below `limit` in flight.
+
+    So the transfer shows progress from its start, however large it is.
+    """
+    pending = deque[tuple[Request, int]]()
+    in_flight = 0
+    for request, size in requests:
+        pending.append((request, size))
+        in_flight += size
+        while in_flight > limit:
+            oldest, size_of_oldest = pending.popleft()
+            oldest.wait()
+            in_flight -= size_of_oldest
+    for request, _ in pending:
+        request.wait()
 
 
 def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor]]:
@@ -212,8 +262,8 @@ def receive_state(link: LongLink, max_bytes: int) -> tuple[int, dict[str, Tensor
     if size > max_bytes or any(n < 0 for _, shape in layout.values() for n in shape):
         raise _make_refusal(f"{size:,} bytes, where this model needs at most {max_bytes:,}")
     tensors = {name: torch.empty(shape, dtype=dtype, device="cpu") for name, (dtype, shape) in layout.items()}
-    for receive in [link.irecv(x.view(-1), 0) for x in tensors.values()]:
-        receive.wait()
+    pieces = (piece for x in tensors.values() for piece in _split(x.view(-1)))
+    _run_in_window(((link.irecv(piece, 0), piece.nbytes) for piece in pieces), 2 * _SENT_AHEAD_BYTES)
     return steps, tensors
 
 

@@ -4,57 +4,61 @@ A site has one or more processes. Each exchanges its shard with the process of t
 A round takes one or more *attempts*. All members arrive, exchange copies of their updates, and vote. The last vote
 commits the round. Any change of the members ends the attempt instead, and the round is tried again:
 
-    event     posted by                        effect
-    arrive    each process of each member      says at which step it is, and with what weight it contributes
-    vote      each process that has the mean   commits the round if it is the last vote
-    drop      any process                      removes sites, or with none only starts another attempt
-    enter     a site with the job's state      adds that site
-    admit     the oldest member                adds a newcomer, to which that member then sends the state
-    ready     each process of that newcomer    lets the next round begin
-    claim     a site with a newer state        replaces the job, as at its start or after the store was lost
+    event     posted by                           effect
+    hello     a site that has started             has the others read its heartbeat; "forget" undoes that
+    arrive    each member                         says at which step it is, and how large its update is
+    vote      each member that has the mean       commits the round if it is the last vote
+    drop      any process                         removes sites, or with none only starts another attempt
+    request   a newcomer that reaches all members makes it a candidate for admission
+    admit     a member between two rounds         adds a candidate, to which that member then sends the state
+    ready     that newcomer                       lets the next round begin
+    enter     a newcomer with the job's state     adds that site without a transfer
+    claim     a site with a newer state           replaces the job, as at its start or after the store was lost
+    resume    a member of a job that was resumed  ends the wait for sites that may hold a newer state
 
-An event names the attempt that its sender knew, and is ignored in any other. So it is safe to post one twice.
+An event names the attempt or the connections that its sender knew, and is ignored in any other. So it is safe to post
+one twice. The log speaks only of sites, so its size does not depend on the number of their processes.
 """
 
 import json
 import re
-import secrets
 import zlib
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
+
+from anabranch.comm.membership.system import System
+from anabranch.comm.membership.verdicts import Arrival, remember_norm, weigh_updates
 
 SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
 REGULAR, ENDING, CLOSING = range(3)
 """The phases of a round. Training ends with any number of shortened rounds, and then one that closes the job."""
 
+HASH_BITS = 32
+"""The number of low bits in `Position.history` that are a hash."""
+
 Event = dict[str, Any]
 
-_KEYS = {"settings_hash": "terms", "site_size": "lanes"}  # Sites of earlier releases expect these keys for the fields.
+_MAX_SITES = 1 << 16
+_MAX_SETBACKS = 32
 
 
 class Position(NamedTuple):
     """An identifier of a training state, by which the sites of a distributed job check that they hold the same state.
 
-    `origin` is the random ID of the job, `round` counts its completed synchronization rounds, and `history` is a hash
-    of the sites that took part in those rounds.
+    `origin` is the random ID of the job, and `round` counts its completed synchronization rounds. The low bits of
+    `history` are a hash of the sites that took part in those rounds, and the others count the sites of the last round.
     """
 
     origin: int
     round: int
     history: int
 
-
-class Arrival(NamedTuple):
-    """A process's message to the other sites that it is ready to synchronize at the optimizer step `step`.
-
-    `phase` is `REGULAR` during training, `ENDING` in the shortened rounds at its end, and `CLOSING` in the round that
-    closes the job. `weight` is the weight of the process's update in the mean, and 0 if it has no update.
-    """
-
-    step: int
-    phase: int
-    weight: float
+    @property
+    def sites(self) -> int:
+        """The number of sites in the last round, or 0 if the state is from a release that did not record it."""
+        count = self.history >> HASH_BITS
+        return count if count < _MAX_SITES else 0
 
 
 class Commit(NamedTuple):
@@ -71,9 +75,20 @@ class Commit(NamedTuple):
     dropped: dict[str, str]
 
 
+class Setback(NamedTuple):
+    """The record of a site that has been removed from a job `times` times in a row, without completing a round.
+
+    `reason` is that of the last removal, and `is_link` tells whether the cause was a failed link to another site.
+    """
+
+    times: int = 0
+    reason: str = ""
+    is_link: bool = False
+
+
 def make_token() -> str:
     """Return a random identifier."""
-    return secrets.token_hex(6)
+    return System().make_token()
 
 
 def get_site(process: str) -> str:
@@ -101,21 +116,27 @@ class Job:
         position: Identity of the training state that the members hold.
         members: IDs of the sites, the oldest first.
         site_size: Number of processes of each site.
+        is_fixed: Whether the sites cannot change once they train. The job then learns nothing of their progress.
         round_trip: Longest round trip of a member to the store, in seconds.
         connections: Number of connections to each peer that a member has asked for, or 0.
         last: The latest committed round.
         is_finished: Whether that round has closed the job.
-        expected: Number of sites that the job had before all of them stopped, until it commits another round.
-        failures: Number of attempts in a row that failed although all members were alive.
+        norm: The size of the recent updates, against which the next ones are checked.
+        lineage: ID that changes whenever the job is started or resumed from the state of one site.
+        expected: Number of sites that the job had before it was resumed, for as long as it waits for them.
+        awaited: The names of those sites, if they are known.
+        lost_rounds: Number of rounds by which the resumed state is behind the job's, until it commits another round.
+        failures: Number of attempts in a row that failed without a known cause.
         dropped: Why sites were removed since the last commit, by ID.
-        receiver: ID of the member to which the oldest member is sending the state, or "".
+        setbacks: The sites that have not completed a round since they were removed, by name.
+        candidates: The sites that reach all members and wait for admission, each with the properties of its link.
+        sender: ID of the member that is sending the state to a newcomer, or "".
+        receiver: ID of that newcomer, or "".
         transfer: ID of the connections for that transfer.
-        received: The receiver's processes that have their part of the state.
         transfer_seconds: Time that transfers have taken since the last commit.
-        arrivals: The message of each process that is ready to synchronize in this attempt.
-        votes: The processes that have finished averaging the updates in this attempt.
-        addresses: What Gloo needs to connect, by the ID of the connections and a key.
-        roster: The processes that have a heartbeat in the store, members or not.
+        arrivals: The message of each member that is ready to synchronize in this attempt.
+        votes: The members that have finished averaging the updates in this attempt.
+        roster: The sites that have heartbeats in the store, members or not, each with the ID of its "hello" event.
     """
 
     attempt: str = ""
@@ -124,26 +145,35 @@ class Job:
     position: Position = Position(0, 0, 0)  # noqa: RUF009
     members: list[str] = field(default_factory=list)
     site_size: int = 1
+    is_fixed: bool = False
     round_trip: float = 0.0
     connections: int = 0
     last: Commit | None = None
     is_finished: bool = False
+    norm: float = 0.0
+    lineage: str = ""
     expected: int = 0
+    awaited: list[str] = field(default_factory=list)
+    lost_rounds: int = 0
     failures: int = 0
     dropped: dict[str, str] = field(default_factory=dict)
+    setbacks: dict[str, Setback] = field(default_factory=dict)
+    candidates: dict[str, dict[str, float]] = field(default_factory=dict)
+    sender: str = ""
     receiver: str = ""
     transfer: str = ""
-    received: list[str] = field(default_factory=list)
     transfer_seconds: float = 0.0
     arrivals: dict[str, Arrival] = field(default_factory=dict)
     votes: list[str] = field(default_factory=list)
-    addresses: dict[str, dict[str, str]] = field(default_factory=dict)
-    roster: list[str] = field(default_factory=list)
+    roster: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def from_log(cls, log: bytes) -> "Job":
-        """Return the job that results from the events in `log`, one per line. Other lines are ignored."""
-        job = cls()
+    def from_log(cls, log: bytes, start: "Job | None" = None) -> "Job":
+        """Return the job that results from the events in `log`, one per line. Other lines are ignored.
+
+        `start` is the job before those events. Default: none has been started.
+        """
+        job = start or cls()
         for line in log.splitlines():
             with suppress(ValueError, TypeError, KeyError, IndexError, AttributeError, RecursionError):
                 job = job._apply(json.loads(line))
@@ -154,69 +184,94 @@ class Job:
         return encode({"kind": "snapshot", "job": self.to_json()})
 
     def to_json(self) -> dict[str, Any]:
-        """Return the job's fields as a JSON-serializable dictionary, under the key names that other sites expect."""
-        return {_KEYS.get(name, name): value for name, value in asdict(self).items()}
+        """Return the job's fields as a JSON-serializable dictionary."""
+        return dict(vars(self))
 
     def list_processes(self, member: str) -> list[str]:
         """Return the IDs of the processes of the site with the ID `member`."""
         return [f"{member}#{rank}" for rank in range(self.site_size)]
 
     def list_absent(self) -> list[str]:
-        """Return the IDs of the member sites in which some process is not yet ready for the current synchronization."""
-        return [member for member in self.members if not self.arrivals.keys() >= set(self.list_processes(member))]
+        """Return the IDs of the member sites that are not yet ready for the current synchronization."""
+        return [member for member in self.members if member not in self.arrivals]
 
     @property
     def ready(self) -> list[str]:
         """The IDs of the member sites that hold the training state, except one that is still receiving it."""
         return [member for member in self.members if member != self.receiver]
 
+    @property
+    def has_progress(self) -> bool:
+        """Whether the job has completed rounds that would be lost if it began again from untrained weights."""
+        return self.position.round > 0 and not (self.is_finished or self.is_fixed)
+
+    def get_setback(self, site: str) -> Setback:
+        """Return how often and why sites with the name of `site` have been removed since one completed a round."""
+        return self.setbacks.get(get_name(site), Setback())
+
+    def choose_sender(self, candidate: str) -> str:
+        """Return the member that should send the state to `candidate`: the oldest, and another after each failure."""
+        setback = self.get_setback(candidate)
+        turn = setback.times if setback.is_link else 0
+        return self.ready[turn % len(self.ready)] if self.ready else ""
+
     def _apply(self, event: Event) -> "Job":
         kind = event["kind"]
         if kind == "snapshot":
             return _parse_job(event["job"])
-        if kind in ("hello", "forget"):
-            others = [process for process in self.roster if process != event["process"]]
-            return replace(self, roster=[*others, str(event["process"])] if kind == "hello" else others)
-        if kind == "address":
-            if event["group"] in (self.group, self.transfer):
-                self.addresses.setdefault(event["group"], {})[str(event["key"])] = str(event["value"])
-            return self
-        if event["attempt"] != self.attempt:
-            return self
-        if kind == "arrive":
-            self.arrivals[str(event["process"])] = _parse_arrival(event["arrival"])
-        elif kind == "vote":
-            self.votes = sorted({*self.votes, str(event["process"])})
-            if not self.list_absent() and self.arrivals.keys() <= set(self.votes):
-                return self._commit()
-        elif kind == "ready" and event["transfer"] == self.transfer:
-            self.received = sorted({*self.received, str(event["process"])})
-            if len(self.received) == self.site_size:
-                seconds = self.transfer_seconds + float(event["seconds"])
-                return replace(self, receiver="", transfer="", transfer_seconds=seconds)
-        elif kind == "claim":
+        if kind == "hello":
+            return replace(self, roster=self.roster | {str(event["site"]): str(event["id"])})
+        if kind == "forget":
+            site = event["site"]
+            return replace(self, roster=_without(self.roster, site), candidates=_without(self.candidates, site))
+        if kind == "request" and event["group"] == self.group:
+            return replace(self, candidates=self.candidates | {str(event["site"]): _parse_link(event)})
+        if kind == "ready" and self.transfer and event["transfer"] == self.transfer:
+            seconds = self.transfer_seconds + float(event["seconds"])
+            return replace(self, sender="", receiver="", transfer="", transfer_seconds=seconds)
+        return self._apply_to_attempt(event) if event["attempt"] == self.attempt else self
+
+    def _apply_to_attempt(self, event: Event) -> "Job":
+        kind = event["kind"]
+        if kind == "arrive" and event["site"] in self.members:
+            arrivals = self.arrivals | {event["site"]: _parse_arrival(event["arrival"])}
+            return replace(self, arrivals=arrivals)._commit_if_complete()
+        if kind == "vote" and event["site"] in self.members:
+            return replace(self, votes=sorted({*self.votes, event["site"]}))._commit_if_complete()
+        if kind == "claim":
             claimed = _parse_job(event["job"])
-            is_abandoned = (
-                self.last and not (self.members or self.is_finished) and self.settings_hash == claimed.settings_hash
-            )
-            expected = len(self.last.weights) if self.last and is_abandoned else self.expected
-            return replace(claimed, roster=self.roster, expected=expected)._retry(event)
-        elif kind == "drop":
-            return self._drop({str(member): str(reason) for member, reason in event["sites"].items()})._retry(event)
-        elif kind in ("enter", "admit") and event["site"] not in self.members and len(self.members) < event["limit"]:
-            job = replace(self, members=[*self.members, str(event["site"])])
-            if kind == "admit":
-                job = replace(job, receiver=str(event["site"]), transfer=f"transfer {event['id']}", received=[])
-            return job._retry(event)
+            job = replace(claimed, members=claimed.ready, sender="", receiver="", transfer="", candidates={})
+            return replace(job, roster=self.roster)._retry(event)
+        if kind == "resume":
+            return replace(self, expected=0)
+        if kind == "drop":
+            return self._drop(event)._retry(event)
+        if kind in ("enter", "admit") and self._has_room(event["site"], event["limit"]):
+            # The other candidates have yet to show that they reach the new member.
+            job = replace(self, members=[*self.members, str(event["site"])], candidates={})
+            if kind == "enter":
+                return job._retry(event)
+            if event["sender"] in self.members and not self.receiver:
+                job = replace(job, sender=event["sender"], receiver=event["site"], transfer=f"transfer {event['id']}")
+                return job._retry(event | self.candidates[event["site"]])
         return self
 
-    def _drop(self, reasons: dict[str, str]) -> "Job":
-        job = self
-        if self.receiver and reasons.keys() & {self.members[0], self.receiver}:
+    def _has_room(self, site: str, limit: int) -> bool:
+        return len(self.members) < limit and get_name(site) not in map(get_name, self.members)
+
+    def _drop(self, event: Event) -> "Job":
+        reasons = {member: str(event["sites"][member]) for member in self.members if member in event["sites"]}
+        is_link = bool(event.get("is_link"))
+        setbacks = dict(self.setbacks)
+        for member, reason in reasons.items():
+            times = setbacks.pop(get_name(member), Setback()).times
+            setbacks[get_name(member)] = Setback(times + 1, reason, is_link)
+        job = replace(self, setbacks=dict(list(setbacks.items())[-_MAX_SETBACKS:]))
+        if reasons.keys() & {self.sender, self.receiver}:
             reasons = {self.receiver: "its transfer failed"} | reasons
-            job = replace(job, receiver="", transfer="")
+            job = replace(job, sender="", receiver="", transfer="")
         members = [member for member in self.members if member not in reasons]
-        failures = 0 if reasons else self.failures + 1
+        failures = 0 if reasons or is_link else self.failures + 1
         return replace(job, members=members, dropped=self.dropped | reasons, failures=failures)
 
     def _retry(self, event: Event) -> "Job":
@@ -224,38 +279,45 @@ class Job:
 
         The new attempt takes the ID of `event`. It uses new connections, so that no message of the old attempt arrives.
         """
+        link = _parse_link(event)
         return replace(
             self,
             attempt=str(event["id"]),
             group=str(event["id"]),
-            round_trip=max(self.round_trip, float(event.get("round_trip", 0))),
-            connections=max(self.connections, int(event.get("connections", 0))),
+            round_trip=max(self.round_trip, link["round_trip"]),
+            connections=max(self.connections, int(link["connections"])),
             arrivals={},
             votes=[],
-            addresses={self.transfer: self.addresses.get(self.transfer, {})},
         )
 
-    def _commit(self) -> "Job":
-        arrivals = {member: self.arrivals[self.list_processes(member)[0]] for member in self.members}
-        step, phase, *_ = arrivals[self.members[0]]
-        last = Commit(
-            self.attempt, step, {member: arrival.weight for member, arrival in arrivals.items()}, self.dropped
-        )
+    def _commit_if_complete(self) -> "Job":
+        if self.list_absent() or len(self.votes) < len(self.members):
+            return self
+        arrivals = [self.arrivals[member] for member in self.members]
+        weights = weigh_updates(arrivals, self.norm)
+        accepted = [arrival for arrival, weight in zip(arrivals, weights, strict=True) if weight]
+        last = Commit(self.attempt, arrivals[0].step, dict(zip(self.members, weights, strict=True)), self.dropped)
         origin, number, history = self.position
+        digest = zlib.crc32(json.dumps(last).encode(), history % (1 << HASH_BITS))
+        is_finished = arrivals[0].phase == CLOSING
+        names = set(map(get_name, self.members))
         return replace(
             self,
             attempt=f"{self.group}.{number + 1}",
-            position=Position(origin, number + 1, zlib.crc32(json.dumps(last).encode(), history)),
-            members=[] if phase == CLOSING else self.members,
+            position=Position(origin, number + 1, len(self.members) << HASH_BITS | digest),
+            members=[] if is_finished else self.members,
             last=last,
-            is_finished=phase == CLOSING,
+            is_finished=is_finished,
+            norm=remember_norm(self.norm, accepted),
             expected=0,
+            awaited=[],
+            lost_rounds=0,
             failures=0,
             dropped={},
+            setbacks={name: setback for name, setback in self.setbacks.items() if name not in names},
             transfer_seconds=0.0,
             arrivals={},
             votes=[],
-            addresses={},
         )
 
 
@@ -264,15 +326,23 @@ def encode(event: Event) -> bytes:
     return json.dumps(event, separators=(",", ":")).encode() + b"\n"
 
 
+def _without(entries: dict[str, Any], key: str) -> dict[str, Any]:
+    return {name: value for name, value in entries.items() if name != key}
+
+
+def _parse_link(event: Event) -> dict[str, float]:
+    return {name: float(event.get(name, 0)) for name in ("round_trip", "connections")}
+
+
 def _parse_arrival(values: list[Any]) -> Arrival:
-    step, phase, weight = values
-    return Arrival(int(step), int(phase), float(weight))
+    step, phase, *numbers = values
+    return Arrival(int(step), int(phase), *map(float, numbers))
 
 
 def _parse_job(content: dict[str, Any]) -> Job:
-    names = {key: name for name, key in _KEYS.items()}
-    job = Job(**{names.get(key, key): value for key, value in content.items()})
+    job = Job(**content)
     job.position = Position(*map(int, job.position))
     job.last = job.last and Commit(*job.last)
-    job.arrivals = {process: _parse_arrival(list(values)) for process, values in job.arrivals.items()}
+    job.setbacks = {name: Setback(*values) for name, values in job.setbacks.items()}
+    job.arrivals = {member: _parse_arrival(list(values)) for member, values in job.arrivals.items()}
     return job

@@ -4,10 +4,9 @@ The methods of `Membership` are collective over the site's processes.
 """
 
 import hashlib
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -17,9 +16,11 @@ from torch import Tensor
 from torch.distributed import PrefixStore
 
 from anabranch.comm.base import Communicator, Op
-from anabranch.comm.membership.group import run_in_background
-from anabranch.comm.membership.job import REGULAR, SITE_NAME, Arrival, Position, get_name
-from anabranch.comm.membership.protocol import Committed, Proposal, Received, RoundProtocol, SiteSettings
+from anabranch.comm.membership.job import REGULAR, SITE_NAME, Position, get_name
+from anabranch.comm.membership.protocol import Committed, Proposal, Received, RoundProtocol
+from anabranch.comm.membership.settings import SiteSettings
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, OLDER_SITES
+from anabranch.comm.membership.verdicts import Arrival
 from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
@@ -35,7 +36,6 @@ Export = Callable[[], tuple[int, Mapping[str, Tensor]]]
 """A function that finishes any round in flight, and returns the step count and the tensors that a newcomer needs."""
 
 _CHECK_SECONDS = 0.1
-_GRACE_TIMEOUTS = 3
 _REPORT_SECONDS = 1.0
 _WARN_SECONDS = 60.0
 _STOP_SECONDS = 5.0
@@ -56,24 +56,25 @@ class Rejoined(Exception):
 class Hooks(NamedTuple):
     """Callbacks that run while training is blocked, waiting for the other sites (machines or clusters) of the job.
 
-    `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop.
+    `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop. `keep`
+    writes a checkpoint that later ones do not delete, and returns its path, or "" if it cannot.
     """
 
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
+    keep: Callable[[], str] = lambda: ""
 
 
-class Round:
+class Round(NamedTuple):
     """A handle to one exchange of model updates between sites, which runs in a background thread.
 
     `work` is the function that runs the exchange, and `future` receives its result. `proposal` describes the update
     that this process contributes.
     """
 
-    def __init__(self, work: Callable[[], Committed | Received | None], proposal: Proposal) -> None:
-        self.work = work
-        self.proposal = proposal
-        self.future = run_in_background(work)
+    work: Callable[[], Committed | Received | None]
+    proposal: Proposal
+    future: Future[Committed | Received | None]
 
 
 def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
@@ -115,6 +116,7 @@ class Membership:
     Attributes:
         log: The membership log: an entry for each round of this site, and for each of its admissions.
         has_left: Whether the site has ended its training while the others continue.
+        is_left_out: Whether the site's update had no part in the last round, because it was not finite or too large.
         waited: Seconds that training has waited for other sites.
     """
 
@@ -131,6 +133,7 @@ class Membership:
         self.hooks = Hooks()
         self._members = [self.name]
         self.has_left = False
+        self.is_left_out = False
         self.waited = 0.0
         self.log: list[Record] = []
         self._reduce = reduce
@@ -138,7 +141,7 @@ class Membership:
         self._blocked_since: float | None = None
         self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
         self._has_entered = False
-        self._began = time.monotonic()
+        self._system = settings.system
 
     @property
     def members(self) -> list[str]:
@@ -160,41 +163,68 @@ class Membership:
         self._reduce(values := torch.tensor(numbers, dtype=torch.int64, device="cpu"), "max")
         return values.tolist()
 
-    def enter(self, export: Export) -> None:
+    def sum_over_site(self, *numbers: float) -> list[float]:
+        """Return the sum of each of the `numbers` over all processes of this site."""
+        self._reduce(values := torch.tensor(numbers, dtype=torch.float64, device="cpu"), "sum")
+        return values.tolist()
+
+    def enter(self, export: Export, *, is_provisional: bool = False) -> None:
         """Wait until this site is a member of the job and the job has enough sites to train.
 
         Sites that ask to join meanwhile are admitted, and are sent the step count and tensors that `export` returns.
         Raise `Rejoined` if this site has itself received the job's training state, which replaces its own.
+
+        With `is_provisional`, the caller may still load a saved state. The site then does not wait for another that
+        has one, and `confirm_entry` must be called before it trains.
         """
-        began = time.monotonic()
+        began = self._system.now()
         protocol = self.protocol
+        admission = protocol.admission
+        protocol.client.update_status(is_provisional=is_provisional)
+        cancelled = self._system.make_event()
         while True:
-            job = self._await(protocol.wait_for_admission)
+            job = self._await(
+                partial(protocol.wait_for_admission, cancelled), cancel=cancelled.set if is_provisional else None
+            )
+            if cancelled.is_set() or job is None:
+                return
             if isinstance(job, Received):
                 raise self._accept(job)
-            # After all sites have stopped, one that is a little late may hold a newer state than the first.
-            is_early = time.monotonic() - self._began < _GRACE_TIMEOUTS * protocol.client.timeout
-            needed = max(self.settings.min_replicas, job.expected) if is_early else self.settings.min_replicas
-            [missing] = self.max_over_site(needed - len(job.ready))
-            self.admit(export)
-            protocol.report_missing_sites(job, max(missing, 0))
-            if missing <= 0:
+            current = admission.list_current(job)
+            # A provisional site must not wait for a member that is itself about to load its state.
+            missing = self.settings.min_replicas - len(job.ready if is_provisional else current)
+            awaits_state = missing <= 0 and not is_provisional and admission.awaits_newer_state(job, current)
+            missing, is_awaiting = self.max_over_site(max(missing, 0), awaits_state)
+            self.admit(export, is_idle=True)
+            protocol.report_missing_sites(job, missing, awaits_state=bool(is_awaiting))
+            if not (missing or is_awaiting):
                 break
             self._handle_wait(is_blocked=True, may_stop=True, saves=False)
-            protocol.check_timeout(time.monotonic() - began)
+            protocol.check_timeout(self._system.now() - began)
             protocol.client.wait(job, _CHECK_SECONDS)
         self._blocked_since = None
+        self._show_warnings()
         self._members = list(dict.fromkeys([*map(get_name, job.ready), *self._members]))
         if not self._has_entered:
             self._has_entered = True
             self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
+
+    def confirm_entry(self, export: Export) -> None:
+        """Complete a provisional `enter`, now that the site has the state with which it will train."""
+        client = self.protocol.client
+        client.update_status(is_provisional=False)
+        job = client.job
+        is_member = job is not None and self.settings.site in job.ready and job.position == self.protocol.position
+        if self.max_over_site(not is_member or bool(job and job.expected)) == [1]:
+            self.enter(export)
 
     def start_round(self, proposal: Proposal) -> Round:
         """Start a synchronization round with the other sites in a background thread, and return a handle to it.
 
         `proposal` describes this process's update and has the function that exchanges it.
         """
-        return Round((lambda: None) if self.has_left else partial(self.protocol.run_round, proposal), proposal)
+        work = (lambda: None) if self.has_left else partial(self.protocol.run_round, proposal)
+        return Round(work, proposal, self._system.start(work))
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
         """Wait for `pending`, a background exchange of updates between sites, and return (result, mean weight).
@@ -206,63 +236,67 @@ class Membership:
             Rejoined: The other sites continued without this one, which has since rejoined and received their state.
         """
         before = self.protocol.position
-        began = time.monotonic()
+        began = self._system.now()
         outcome = self._await(pending.work, pending.future)
+        self._blocked_since = None
         if isinstance(outcome, Received):
             raise self._accept(outcome)
         if self.max_over_site(outcome is None) == [1] or outcome is None:
-            if not self.has_left and self.settings.site_rank == 0:
-                notice(
+            if not self.has_left:
+                self._warn(
                     f"The other sites did not end their training with {self.name}, so its weights differ from theirs."
                 )
             self.has_left = True
+            self.protocol.client.update_status(finished=True)
             self._members = [self.name]
-            return pending.proposal.exchange(None), pending.proposal.arrival.weight
+            weight = pending.proposal.arrival.weight
+            self.is_left_out = not weight
+            return pending.proposal.exchange(None, weight), weight
         job = outcome.job
         last = outcome.job.last
         assert last is not None
-        self.protocol.position = job.position
+        self.protocol.admission.adopt(job, has_contributed=True)
+        self.is_left_out = not last.weights[self.settings.site]
         members = [get_name(member) for member in last.weights]
         dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
         contributors = [get_name(member) for member, weight in last.weights.items() if weight]
         for name in sorted(set(members) - set(self._members)):
             self._report(f"Site {name} has joined.")
-        for name, reason in dropped.items() if self.settings.site_rank == 0 else ():
-            notice(
-                escape_unprintable(
-                    f"The round at step {last.step:,} has no update from the site {name}, because {reason}."
-                )
-            )
+        left_out = {name: "that is not finite or far too large" for name in members if name not in contributors}
+        for name, reason in (dropped | left_out).items():
+            self._warn(f"The round at step {last.step:,} has no update from the site {name}, because {reason}.")
         self._members = members
         if job.is_finished:
             self.protocol.wait_for_members_to_finish(list(last.weights))
         elif pending.proposal.length:
             entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": dropped}
-            self._log("round", **entry, parent=before.history, waited=round(time.monotonic() - began, 3))
+            self._log("round", **entry, parent=before.history, waited=round(self._system.now() - began, 3))
         return outcome.result, sum(last.weights.values()) / len(last.weights)
 
-    def admit(self, export: Export) -> None:
+    def admit(self, export: Export, *, is_idle: bool = False) -> None:
         """Admit the sites that wait to join the job, and send them the training state that `export` returns.
 
-        Only the site that has been a member for longest does this. On any other site, the call does nothing.
+        One member does this for each newcomer, and on the others the call does nothing. `is_idle` tells that this site
+        is not training, so that it takes any newcomer.
         """
         protocol = self.protocol
-        job = self.protocol.client.job
-        is_wanted = job is not None and job.members[:1] == [self.settings.site] and bool(protocol.list_waiting(job))
+        job = protocol.client.job
+        is_wanted = job is not None and bool(protocol.list_newcomers(job, is_idle=is_idle))
         if self.has_left or not self._broadcast_in_site(is_wanted)[0]:
             return
-        began = time.monotonic()
-        ended = threading.Event()
-        future = run_in_background(partial(protocol.serve_newcomers, *export(), ended))
+        began = self._system.now()
+        ended = self._system.make_event()
+        future = self._system.start(partial(protocol.serve_newcomers, *export(), ended, is_idle=is_idle))
         try:
             while not self._broadcast_in_site(future.done())[0]:
-                wait([future], _CHECK_SECONDS)
+                self._system.wait([future], _CHECK_SECONDS)
         finally:
             ended.set()
+        self._system.wait([future])
         for site in future.result():
             self._report(f"Site {get_name(site)} has joined.")
             self._members = list(dict.fromkeys([*self._members, get_name(site)]))
-        self.waited += time.monotonic() - began
+        self.waited += self._system.now() - began
 
     @contextmanager
     def connect_fixed(self, export: Export) -> Iterator[Communicator]:
@@ -275,7 +309,7 @@ class Membership:
         members = list[str]()
         while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
             self.enter(export)
-            self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda _: None)))
+            self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda *_: None)))
             members = sorted(self._members)
         self._members = members
         timeout = read_join_seconds()
@@ -295,27 +329,37 @@ class Membership:
         self._reduce(values, "sum")
         return values.tolist()
 
-    def _await(self, work: Callable[[], T], future: Future[T] | None = None) -> T:
+    def _await(
+        self, work: Callable[[], T], future: Future[T] | None = None, cancel: Callable[[], None] | None = None
+    ) -> T:
         """Run `work` in the background, and return its result once all processes of the site have one.
 
-        If `work` is already running, pass its `future`.
+        If `work` is already running, pass its `future`. `cancel` is called to end it if the site would otherwise wait
+        for another site's checkpoint.
         """
-        future = future or run_in_background(work)
-        began = time.monotonic()
+        future = future or self._system.start(work)
+        began = self._system.now()
         protocol = self.protocol
+        admission = protocol.admission
         while True:
-            wait([future], _CHECK_SECONDS)
+            self._system.wait([future], _CHECK_SECONDS)
             if is_done := future.done():
                 future.result()  # An error reaches the other processes as any other does.
-            flags = not is_done, protocol.is_outside and not is_done, bool(protocol.waiting_for) and not is_done
-            is_running, is_outside, is_blocked, may_stop = self.max_over_site(
-                *flags, time.monotonic() - began > _STOP_SECONDS
+            flags = [True, admission.is_outside, admission.lacks_state, bool(protocol.waiting_for)]
+            is_running, is_outside, lacks_state, is_blocked, may_stop = self.max_over_site(
+                *(flag and not is_done for flag in flags), self._system.now() - began > _STOP_SECONDS
             )
             if not is_running:
-                self.waited += time.monotonic() - began
+                self.waited += self._system.now() - began
+                self._show_warnings()
                 return future.result()
+            if lacks_state and cancel:
+                cancel()
+                continue
+            if admission.lacks_state:
+                admission.warn("untrained", True, f"This site waits for {admission.waiting_for}.")
             if is_done and is_outside:  # Another process has missed the outcome, so the site must do without it.
-                future = run_in_background(work)
+                future = self._system.start(work)
             self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)
 
     def _handle_wait(self, *, is_blocked: bool, may_stop: bool, saves: bool) -> None:
@@ -325,12 +369,13 @@ class Membership:
         logged once, and with `saves` a checkpoint is written. A warning follows later. Stop signals are checked only if
         `is_blocked` or `may_stop` is true.
         """
+        self._show_warnings()
         if not is_blocked:
             self._blocked_since = None
         elif self._blocked_since is None:
-            self._blocked_since = time.monotonic()
+            self._blocked_since = self._system.now()
             self._wait_level = 0
-        seconds = time.monotonic() - (self._blocked_since or time.monotonic())
+        seconds = 0.0 if self._blocked_since is None else self._system.now() - self._blocked_since
         [level] = self._broadcast_in_site((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
             self._wait_level = level
@@ -339,25 +384,36 @@ class Membership:
                 self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if saves:
                     self.hooks.save()
-            elif self.settings.site_rank == 0:
+            else:
                 limit = f"After {read_join_seconds():,.0f} s without progress, this is an error ({JOIN_SECONDS})."
-                notice(escape_unprintable(f"Still waiting for {missing}. {limit}"))
+                self._warn(f"Still waiting for {missing}. {limit}")
         if is_blocked or may_stop:
             self.hooks.check_stop()
 
     def _accept(self, received: Received) -> Rejoined:
         job = received.job
-        was_member = self._has_entered
-        self.protocol.position = job.position
+        client = self.protocol.client
+        sender = get_name(received.sender)
+        text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {sender}."
+        if self.max_over_site(self.protocol.admission.is_displaced_by(job)) == [1]:
+            path = self.hooks.keep()
+            kept = f" It is kept in {path}." if path else ""
+            rounds = self.protocol.position.round
+            self._warn(f"The job has continued from another state than this site's of round {rounds:,}.{kept} {text}")
+        elif self._has_entered and client.longest_pause > client.timeout:
+            self._warn(
+                f"A round continued without this site, which was frozen or held Python's interpreter lock for "
+                f"{client.longest_pause:.0f} s. To allow that, raise {HEARTBEAT_SECONDS}. {text}"
+            )
+        elif self._has_entered and not client.status.get("is_provisional"):
+            self._warn(f"A round continued without this site. {text}")
+        else:
+            self._report(text)
+        client.longest_pause = 0.0
+        self.protocol.admission.adopt(job, has_contributed=False)
         self._has_entered = True
         self._blocked_since = None
         self._members = [get_name(member) for member in job.ready]
-        sender = get_name(job.members[0])
-        text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {sender}."
-        if was_member and self.settings.site_rank == 0:
-            notice(escape_unprintable(f"A round continued without this site. {text}"))
-        else:
-            self._report(text)
         self._log("join", step=received.steps, source=sender, seconds=round(received.seconds, 3))
         return Rejoined(received.steps, received.tensors)
 
@@ -371,6 +427,17 @@ class Membership:
 
     def _describe_others(self) -> str:
         return format_name_list([name for name in self._members if name != self.name]) or "no other site"
+
+    def _show_warnings(self) -> None:
+        admission = self.protocol.admission
+        if self.protocol.client.has_older_sites:
+            admission.warn("release", True, OLDER_SITES)
+        while admission.warnings:
+            self._warn(admission.warnings.popleft())
+
+    def _warn(self, text: str) -> None:
+        if self.settings.site_rank == 0:
+            notice(escape_unprintable(text))
 
     def _report(self, text: str) -> None:
         if self.settings.site_rank == 0:

@@ -207,6 +207,8 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int, connecti
     interfaces = os.environ.get(INTERFACES, "")
     names = [name for name in interfaces.split(",") if name] or [""]
     timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
+    devices = []
+    options = None
     try:
         # Each connection gets a device of its own, which has one thread and one listening socket.
         devices = [
@@ -220,6 +222,8 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int, connecti
         options = make_gloo_options(devices, timeout)
         return cast(ProcessGroup, gloo(PrefixStore(name, connection.store), rank, size, options))
     except RuntimeError as error:
+        # A device that outlives its group would report a late connection to freed memory, and crash the process.
+        del devices, options
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
         raise UsageError(
             f"The ranks cannot connect through {interfaces or connection.address or 'their host names'} ({reason}). "

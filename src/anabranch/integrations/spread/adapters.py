@@ -290,7 +290,7 @@ class UserLoopTask(Task):
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
         if self.sites:
-            self.sites.enter()
+            self.sites.enter(may_load=True)
         if self.steps % self._length:
             yield self._rest_of_epoch()
         while self._has_next_step():
@@ -305,6 +305,8 @@ class UserLoopTask(Task):
     def _has_next_step(self) -> bool:
         if not self._loop.finishing:
             _wait_for_loop()
+        if self.sites and not self._loop.finishing:
+            self.sites.confirm_entry()
         return not self._loop.finishing
 
 

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.membership.job import Position, make_token
 from anabranch.comm.membership.member import Membership, Rejoined, check_fixed_options, check_site_options
-from anabranch.comm.membership.protocol import SiteSettings
+from anabranch.comm.membership.settings import SiteSettings
 from anabranch.comm.membership.store_client import Coordinator
 from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text

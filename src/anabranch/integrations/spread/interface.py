@@ -507,6 +507,8 @@ class Spread:
             )
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
+        if self._elastic_group:
+            self._elastic_group.expect_saved_state()
         if self._elastic_group and self._elastic_group.is_outdated(
             runner_states[0], saved := int(runner_states[0]["steps"])
         ):

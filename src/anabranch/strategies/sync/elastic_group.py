@@ -5,6 +5,7 @@ nothing until its round is committed. So a strategy needs no code for failures. 
 tensors that a member's strategy has declared as replicated.
 """
 
+import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -17,23 +18,22 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.membership.group import copy_in_pieces
-from anabranch.comm.membership.job import CLOSING, ENDING, REGULAR, Arrival, Position
+from anabranch.comm.membership.job import CLOSING, ENDING, HASH_BITS, REGULAR, Position
 from anabranch.comm.membership.member import Membership, Rejoined, Round
-from anabranch.comm.membership.protocol import Proposal
+from anabranch.comm.membership.protocol import Proposal, RoundFunction
+from anabranch.comm.membership.verdicts import Arrival
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import DivergedError
-from anabranch.objectives.base import is_all_finite
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import UPDATE_ARRIVED, TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
-from anabranch.utils.notices import notice
+from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.utils.torch_compat import to_local
 
 _BUFFER = "buffer."
-_SAMPLES = 64
-_MAX_NOT_FINITE = 3
+_MAX_LEFT_OUT = 3
 _MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
 _SLACK_BYTES = 1 << 20
 
@@ -70,7 +70,9 @@ class ElasticGroup:
         self._position = torch.tensor(membership.protocol.position, device="cpu").view(1, 1, -1)
         self._phase = REGULAR
         self._has_new_round = False
-        self._not_finite = 0
+        self._left_out = 0  # rounds in a row
+        self._is_provisional = False
+        self._expected_sample: tuple[Position, list[float]] | None = None
 
     def attach(self, task: Any, roles: TensorRoles) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
@@ -83,16 +85,31 @@ class ElasticGroup:
         task.sites = self
         self._roles = roles
         task.keep(MEMBERSHIP, self._position, scope="replicated")
-        self.membership.protocol.position = Position(*self._position.flatten().tolist())
+        self.membership.protocol.admission.restore(Position(*self._position.flatten().tolist()))
         own_bytes = _MAX_STATE_SIZES * task.objective.weights.nbytes + sum(x.nbytes for x in self._get_buffers())
         self.membership.protocol.max_bytes = 2 * own_bytes + _SLACK_BYTES
 
-    def enter(self) -> None:
-        """Wait until the site is in the job. The strategy must have registered its state."""
+    def enter(self, *, may_load: bool = False) -> None:
+        """Wait until the site is in the job. The strategy must have registered its state.
+
+        With `may_load`, a saved state may still be loaded, and `confirm_entry` must be called before the first step.
+        """
         if not self.fixed:
             self._task.settle()
-            self.membership.protocol.update_status(step=self._task.steps)
-            self.membership.enter(self._export)
+            client = self.membership.protocol.client
+            client.update_status(step=self._task.steps)
+            self._is_provisional = may_load and client.status.get("is_provisional", True)
+            self.membership.enter(self._export, is_provisional=self._is_provisional)
+
+    def confirm_entry(self) -> None:
+        """Complete `enter` if it was called with `may_load`. The site may have to wait for a trained state now."""
+        if self._is_provisional:
+            self._is_provisional = False
+            self.membership.confirm_entry(self._export)
+
+    def expect_saved_state(self) -> None:
+        """Tell the other sites that this one has offered its saved state, so that they need not wait for another."""
+        self.membership.protocol.client.update_status(is_trained=True, is_provisional=False)
 
     def connect_fixed(self) -> Communicator:
         """Like `enter`, for a job with a fixed number of sites. Return their communicator."""
@@ -103,14 +120,16 @@ class ElasticGroup:
 
     def count_step(self, steps: int) -> None:
         """Show the others that training makes progress."""
-        self.membership.protocol.update_status(step=steps)
+        self.membership.protocol.client.update_status(step=steps)
         if self.fixed:  # Each step is a round.
             self._position[..., 1] = steps
 
     def admit(self, *, is_last_step: bool = False) -> None:
-        """Let waiting sites join if a round has just ended."""
+        """If a round has just ended, note its common weights, and let waiting sites join."""
         has_new_round = self._has_new_round
         self._has_new_round = False
+        if has_new_round:
+            self._expected_sample = self.membership.protocol.position, self._sample_common()[0]
         if has_new_round and self._phase == REGULAR and not is_last_step:
             self.membership.admit(self._export)
 
@@ -125,7 +144,7 @@ class ElasticGroup:
         buffers = self._get_buffers()
         values = [x.detach().reshape(-1).to("cpu", copy=True) for x in buffers]
 
-        def share(link: LongLink | None) -> list[Tensor]:
+        def share(link: LongLink | None, _weight: float) -> list[Tensor]:
             copies = [x.clone() for x in values]
             for x in copies:
                 if link and len(x):
@@ -134,7 +153,8 @@ class ElasticGroup:
 
         arrival = Arrival(self._task.steps, CLOSING, 1)
         size = sum(x.nbytes for x in values)
-        pending = self.membership.start_round(Proposal(arrival, size, self._sample_common(), share))
+        sums = sum_weights(self._roles.list_global_weights(self._task.registered))
+        pending = self.membership.start_round(Proposal(arrival, size, sums, share))
         for buffer, x in zip(buffers, self.membership.finish_round(pending)[0], strict=True):
             buffer.detach().copy_(x.view(buffer.shape))
 
@@ -142,27 +162,33 @@ class ElasticGroup:
         """Return the mean over the sites for updates such as `like`."""
         return SiteMean(self, like, codec, self.examples if weight_by_examples else 1)
 
-    def start_round(self, x: Tensor, weight: float, exchange: Callable[[LongLink | None, float], Any]) -> Round:
-        """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is not finite."""
-        [is_not_finite] = self.membership.max_over_site(not is_all_finite(x))
-        self._not_finite = self._not_finite + 1 if is_not_finite else 0
-        if self._not_finite > _MAX_NOT_FINITE:
-            raise _make_divergence_error(f"The last {self._not_finite} updates of this site were", self._task.steps)
-        if is_not_finite:
-            notice(f"The update at step {self._task.steps:,} is not finite, so this site is left out of that round.")
-            weight = 0
-        arrival = Arrival(self._task.steps, self._phase, weight)
-        proposal = Proposal(arrival, len(x), self._sample_common(), lambda link: exchange(link, weight))
-        return self.membership.start_round(proposal)
+    def start_round(self, x: Tensor, weight: float, exchange: RoundFunction) -> Round:
+        """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is left out."""
+        sample, mean_square = self._sample_common()
+        norm = compute_norm(x)
+        squares = self.membership.sum_over_site(norm * norm, mean_square * len(x))
+        norm, model_norm = (math.sqrt(square) if math.isfinite(square) else 0.0 for square in squares)
+        arrival = Arrival(self._task.steps, self._phase, weight if math.isfinite(squares[0]) else 0, norm, model_norm)
+        position, expected = self._expected_sample or (None, sample)
+        has_changed = position == self.membership.protocol.position and expected != sample
+        return self.membership.start_round(Proposal(arrival, len(x), sample, exchange, has_changed))
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
         """Return the result of a round, and the mean weight of its members."""
         result, weight = self.membership.finish_round(pending)
+        self._left_out = self._left_out + 1 if self.membership.is_left_out else 0
         if not weight:
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
+        if self._left_out > _MAX_LEFT_OUT:
+            raise _make_divergence_error(f"The last {self._left_out} updates of this site were", self._task.steps)
         self._store_position()
         self._has_new_round = True
         return result, weight
+
+    def discard_bad_weights(self) -> None:
+        """Replace the site's own weights with the common ones, if its update was left out of the last round."""
+        if self.membership.is_left_out:
+            self._task.objective.weights.copy_(self.get_common_weights())
 
     def get_common_weights(self, _: object = None) -> Tensor:
         """Return a copy of the weights [P] that all sites have after the last round."""
@@ -191,7 +217,9 @@ class ElasticGroup:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        [digest] = self.membership.max_over_site(sum(hash_tensors(self._roles.list_global_weights(tensors))) % 2**62)
+        [digest] = self.membership.max_over_site(
+            sum(hash_tensors(self._roles.list_global_weights(tensors))) % (1 << HASH_BITS)
+        )
         return torch.tensor([[[self.membership.protocol.position.origin, steps, digest]]], device="cpu")
 
     def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
@@ -229,14 +257,15 @@ class ElasticGroup:
             replicated.pop(name, None)
         return state.steps, replicated | {f"{_BUFFER}{n}": x for n, x in enumerate(self._get_buffers())}
 
-    def _sample_common(self) -> list[float]:
-        parts = [x[:: len(x) // _SAMPLES + 1].cpu() for x in self._roles.list_global_weights(self._task.registered)]
-        sample = torch.cat(parts).double().tolist()
-        return [*sample[:: len(sample) // _SAMPLES + 1], *[0.0] * _SAMPLES][:_SAMPLES]
+    def _sample_common(self) -> tuple[list[float], float]:
+        fragments = self._roles.list_global_weights(self._task.registered)
+        return sample_weights(fragments, self.membership.protocol.position.round)
 
 
 def _make_divergence_error(subject: str, steps: int) -> DivergedError:
-    return DivergedError(f"{subject} not finite at step {steps:,}. To fix this, {DivergedError.remedy}.")
+    return DivergedError(
+        f"{subject} not finite or far too large at step {steps:,}. To fix this, {DivergedError.remedy}."
+    )
 
 
 class SiteMean:

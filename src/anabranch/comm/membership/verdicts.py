@@ -1,0 +1,129 @@
+"""The rules that decide which sites are left out of a round. Equal inputs give every process the same verdict."""
+
+import math
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache
+from typing import NamedTuple
+
+_TOO_LARGE = 10.0  # times the norm of both the other sites' updates and the earlier ones
+_TOO_LARGE_AT_FIRST = 100.0  # times the norm of the other sites' updates, while no earlier ones are known
+_TOO_LARGE_FOR_ALL = 1000.0  # times the norm of the earlier updates, whatever the other sites send
+_SMALLEST_REFERENCE = 0.003  # of the weights' norm. A smaller update harms nothing, however quiet the rounds were.
+_MEMORY = 0.95  # The share of the largest earlier norm that still counts one round later.
+_TOLERANCE = 1e-3  # Different processors round differently, so the common weights may drift a little.
+
+
+class Arrival(NamedTuple):
+    """A site's message to the other sites that it is ready to synchronize at the optimizer step `step`.
+
+    `phase` is `REGULAR` during training, `ENDING` in the shortened rounds at its end, and `CLOSING` in the round that
+    closes the job. `weight` is the weight of the site's update in the mean, and 0 if it has no finite update. `norm` is
+    the Euclidean norm of that update, and `model_norm` an estimate of that of the weights which it changes.
+    """
+
+    step: int
+    phase: int
+    weight: float
+    norm: float = 0.0
+    model_norm: float = 0.0
+
+
+class Header(NamedTuple):
+    """What a process tells the other sites before they exchange updates, so that they can check each other.
+
+    `length` is the number of elements in its update. `sample` has checksums of a part of the weights that all sites
+    should share, and `has_changed` tells that the process has itself seen them change since the last round.
+    """
+
+    arrival: Arrival
+    length: int
+    has_changed: bool
+    sample: Sequence[float]
+
+
+def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[float]:
+    """Return each site's weight in the mean of a round, which is 0 if its update is far larger than is plausible.
+
+    `earlier_norm` is the result of `remember_norm` after the previous round, or 0 if none is known.
+    """
+    weights = []
+    for index, arrival in enumerate(arrivals):
+        others = [other for number, other in enumerate(arrivals) if number != index and other.weight and other.norm]
+        floor = _SMALLEST_REFERENCE * min(each.model_norm for each in [arrival, *others])
+        limit = _TOO_LARGE_FOR_ALL * max(earlier_norm, floor) if earlier_norm else math.inf
+        if others and earlier_norm:
+            typical = statistics.median_low(other.norm for other in others)
+            limit = min(limit, _TOO_LARGE * max(typical, earlier_norm, floor))
+        elif others:
+            limit = _TOO_LARGE_AT_FIRST * max(statistics.median_low(other.norm for other in others), floor)
+        weights.append(0.0 if arrival.norm > limit else arrival.weight)
+    return weights
+
+
+def remember_norm(earlier_norm: float, accepted: Sequence[Arrival]) -> float:
+    """Return the size of recent updates, given that of the previous rounds and the `accepted` updates of this one."""
+    return max([_MEMORY * earlier_norm, *(arrival.norm for arrival in accepted)])
+
+
+def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
+    """Return a reason, by index, for each site that disagrees with the others about the step or the common weights.
+
+    Of several versions of the weights, that of the most sites is right. A tie goes to sites that have not seen their
+    weights change, and then to the smaller checksums, since a fault is more likely to enlarge a weight.
+    """
+    leading = max(headers, key=lambda header: (header.arrival.step, -header.arrival.phase))
+    reasons = {}
+    for index, header in enumerate(headers):
+        if header.arrival.phase > leading.arrival.phase:
+            reasons[index] = "its training has ended"
+        elif (header.arrival[:2], header.length) != (leading.arrival[:2], leading.length):
+            reasons[index] = "it is at another step"
+    punctual = {index: header for index, header in enumerate(headers) if index not in reasons}
+    if all(header.sample == leading.sample for header in punctual.values()):
+        return reasons
+
+    def rate(header: Header) -> tuple[int, bool, float]:
+        size = math.hypot(*header.sample)
+        supporters = sum(_are_close(header.sample, other.sample) for other in punctual.values())
+        return supporters, not header.has_changed, -size if math.isfinite(size) else -math.inf
+
+    right = max(punctual.values(), key=rate)
+    for index, header in punctual.items():
+        if header is not right and not _are_close(header.sample, right.sample):
+            reasons[index] = "its common weights differ"
+    return reasons
+
+
+def _are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+    tolerance = _TOLERANCE * min(max(map(abs, one), default=0), max(map(abs, other), default=0))
+    return all(abs(x - y) <= tolerance for x, y in zip(one, other, strict=True))
+
+
+def choose_connected(
+    members: Sequence[str], outsiders: Sequence[str], broken: Mapping[str, Collection[str]]
+) -> set[str]:
+    """Return the largest set of `members` in which all can reach each other.
+
+    `broken` has, for each site, those that it cannot reach. A tie goes to the set that more of the waiting `outsiders`
+    could join, and then to the one with the older members, which come first.
+    """
+
+    def conflict(one: str, other: str) -> bool:
+        return other in broken.get(one, ()) or one in broken.get(other, ())
+
+    def rate(sites: Sequence[str]) -> tuple[int, int]:
+        return sum(site in members for site in sites), len(sites)
+
+    @cache
+    def choose(sites: tuple[str, ...]) -> tuple[str, ...]:
+        if not sites:
+            return ()
+        first, *rest = sites
+        compatible = tuple(site for site in rest if not conflict(first, site))
+        with_first = (first, *choose(compatible))
+        if len(compatible) == len(rest):
+            return with_first
+        return max(with_first, choose(tuple(rest)), key=rate)
+
+    return set(choose((*members, *outsiders))) & set(members)

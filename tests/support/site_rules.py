@@ -1,0 +1,252 @@
+"""The rules that a simulated job of sites must keep. The referee sees the store's log and knows the true faults."""
+
+import json
+import math
+from itertools import combinations
+
+from site_world import RuleBroken
+
+from anabranch.comm.membership.job import Job, get_name
+from anabranch.comm.membership.settings import SiteSettings
+
+TIMEOUT = 2.0
+GRACE = 3 * TIMEOUT
+AFTERMATH = 4 * TIMEOUT  # for which a fault that has ended can still be the cause of something
+HUB = "coordinator"
+
+
+class Fault:
+    def __init__(self, now, names, *, is_cut=False):
+        self.began, self.ended, self.names, self.is_cut = now, now, names, is_cut
+
+
+class Referee:
+    def __init__(self, simulated):
+        self._simulated, self._world = simulated, simulated.world
+        self.history, self.job, self.server, self.commits = [], Job(), None, 0
+        self.digest = SiteSettings(None, "", {"the model": "ours"}, site_size=simulated.site_size).digest
+        self._faults, self._weights, self._sites, self._warnings = [], {}, {}, []
+        self._highest = 0  # the latest round of an unfinished job in this store
+        self._resumed = None  # the time and the position at which the job was resumed, until its next round
+        self._claimants = set()
+        self._alone = []  # the times of the last rounds, if they had too few sites
+        self._started_at = 0.0
+
+    # What happens.
+
+    def note(self, text):
+        self.history.append(f"{self._world.now:7.2f} s  {text}")
+
+    def note_start(self, site):
+        self._sites[site.id] = site
+        self.note(
+            f"{site.name} starts " + (f"from round {site.checkpoint[0].round}" if site.checkpoint else "untrained")
+        )
+
+    def note_coordinator(self, server):
+        self.server, self.job, self._highest = server, Job(), 0
+        self._started_at = self._world.now
+        self.note_fault("the coordinator starts")
+
+    def note_warning(self, text):
+        self._warnings.append((self._world.now, text))
+        if "has no update" not in text:
+            self.note(f"warning: {text[:150]}")
+
+    def note_fault(self, text, *names, lasts=False, is_cut=False):
+        """Record a fault of the sites `names`, or of the coordinator. If it `lasts`, return the function that ends it."""
+        fault = Fault(self._world.now, names or (HUB,), is_cut=is_cut)
+        self._faults.append(fault)
+        self.note(text.upper())
+
+        def end():
+            fault.ended = self._world.now
+            self.note(f"repaired: {text}")
+
+        if lasts:
+            fault.ended = math.inf
+        return end
+
+    def note_cut(self, text, name, others):
+        if HUB in others:
+            return self.note_fault(text, name, *(other for other in others if other != HUB), lasts=True)
+        return self.note_fault(text, name, *others, lasts=True, is_cut=True)
+
+    def _list_recent(self, seconds=AFTERMATH):
+        return [fault for fault in self._faults if fault.ended > self._world.now - seconds]
+
+    def _is_cut(self, one, other, kinds=("drop", "reject", "closed")):
+        hosts, cuts = self._simulated.hosts, self._world.cuts
+        return cuts.get((hosts[one], hosts[other])) in kinds or cuts.get((hosts[other], hosts[one])) in kinds
+
+    def _list_untroubled(self, since):
+        """Return our live sites that no fault has struck since the time `since`, and that had started by then."""
+        struck = {name for fault in self._faults if fault.ended > since for name in fault.names}
+        sites = [site for site in self._sites.values() if site.is_alive and site.model == "ours"]
+        return [site for site in sites if site.name not in struck and site.began < since]
+
+    # The log.
+
+    def check_event(self, line):
+        before, event = self.job, json.loads(line)
+        job = self.job = Job.from_log(line, before)
+        if job.attempt == before.attempt:
+            return
+        if event["kind"] == "claim":
+            self.note(f"the job is set to round {job.position.round} with {_list_names(job.members)}")
+            self._check_claim(before, job)
+        elif event["kind"] == "drop":
+            self.note("drop: " + ("; ".join(f"{get_name(n)}, as {x}" for n, x in event["sites"].items()) or "nobody"))
+            self._check_drop(before, job, event)
+        elif event["kind"] in ("admit", "enter"):
+            self.note(f"{event['kind']}: {get_name(event['site'])}")
+            self._check_admission(before, get_name(event["site"]))
+        else:
+            self.note(f"round {job.position.round} by {_list_names(job.last.weights)}")
+            self._check_commit(before, job)
+
+    def _check_claim(self, before, job):
+        has_trained = before.position.round > 0 and not before.is_finished
+        if (has_trained or before.members) and job.settings_hash != before.settings_hash:
+            raise RuleBroken("A job with other settings has replaced an unfinished one.")
+        if has_trained and job.position.round == 0:
+            raise RuleBroken("Untrained weights have replaced a trained job.")
+        if before.members and job.position.round <= before.position.round:
+            raise RuleBroken("A state without more rounds has replaced a job that has members.")
+        if job.settings_hash != self.digest or not job.position.round:
+            self._check_start(job)
+        claimant = self._sites.get(job.members[0]) if job.members else None
+        if claimant and claimant.checkpoint and claimant.checkpoint[0] == job.position and not claimant.has_trained:
+            if claimant.id not in self._claimants and not self._resumed:
+                self._resumed = (self._world.now, before, job.position)
+            self._claimants.add(claimant.id)
+        else:
+            self._resumed = None
+        self._highest = max(self._highest, job.position.round)
+
+    def _check_start(self, job):
+        """Check that no running site should have kept a new job from starting at a restarted coordinator."""
+        outages = [fault for fault in self._faults if HUB in fault.names and fault.ended > self._started_at]
+        for site in self._list_untroubled(self._started_at - 1) if not outages else ():
+            if site.has_trained and job.members:
+                raise RuleBroken(f"A new job has started, although {site.name} holds round {site.position.round}.")
+
+    def _check_commit(self, before, job):
+        now, number = self._world.now, job.position.round
+        self.commits += 1
+        if number <= self._highest:
+            lost = self._highest - before.position.round
+            if not any(f"has lost {lost} round" in text for _, text in self._warnings):
+                self._world.call_later(1, lambda: self._check_warning(job, lost))
+        for site in self._list_untroubled(now - AFTERMATH) if not self._list_recent() else ():
+            if job.settings_hash == self.digest and site.position.round > number:
+                raise RuleBroken(f"The job trains on, although {site.name} holds round {site.position.round}.")
+        if self._resumed:
+            self._check_grace(*self._resumed)
+        self._resumed, self._highest = None, 0 if job.is_finished else number
+        is_short = len(job.last.weights) < self._simulated.min_replicas and not job.is_finished
+        self._alone = [*self._alone, now] if is_short else []
+        changes = [at for fault in self._faults for at in (fault.began, fault.ended) if at < math.inf]
+        if sum(at > max(changes) for at in self._alone) > 2:
+            raise RuleBroken("The job trains on below min_replicas.")
+
+    def _check_warning(self, job, lost):
+        survivors = [site for site in map(self._sites.get, job.last.weights) if site.is_alive and site.has_trained]
+        if survivors and not any("has lost" in text for _, text in self._warnings) and not self._list_recent(1.5):
+            raise RuleBroken(f"Nobody has said that {lost} rounds were lost.")
+
+    def _check_grace(self, since, before, position):
+        """Check that a resumed job has waited for the sites that may hold a newer state."""
+        if self._world.now - since >= GRACE:
+            return
+        ended = {name for fault in self._faults if fault.ended >= since for name in fault.names}
+        sites = [site for site in self._sites.values() if site.is_alive or site.name in ended]
+        trained = {site.name for site in sites if site.checkpoint or site.has_trained}
+        awaited = set(before.awaited or map(get_name, before.last.weights if before.last else ()))
+        if len(trained) < min(position.sites, len(awaited) or math.inf) and not (
+            awaited and awaited <= {site.name for site in sites}
+        ):
+            raise RuleBroken(f"The job was resumed without waiting for more sites than {sorted(trained)}.")
+
+    def _check_admission(self, before, name):
+        for fault in self._faults:
+            is_lasting = fault.is_cut and fault.ended == math.inf and name in fault.names
+            is_known = fault.began < self._world.now - 1.5 * TIMEOUT or name == "newcomer" == fault.names[0]
+            if (
+                is_lasting
+                and is_known
+                and all(each.is_cut for each in self._list_recent() if each.began >= fault.began)
+            ):
+                for member in before.members:
+                    is_healthy = self._sites[member] in self._list_untroubled(self._world.now - 1) or (
+                        self._sites[member].is_alive and all(each.is_cut for each in self._list_recent())
+                    )
+                    kinds = ("drop", "reject", "closed") if name == "newcomer" else ("drop", "reject")
+                    if is_healthy and get_name(member) in fault.names and self._is_cut(name, get_name(member), kinds):
+                        raise RuleBroken(f"{name} was admitted, although it cannot reach {get_name(member)}.")
+
+    def _check_drop(self, before, job, event):
+        recent = self._list_recent()
+        struck = {name for fault in recent for name in fault.names}
+        dropped = [member for member in before.members if member in event["sites"]]
+        for member in dropped:
+            name, reason = get_name(member), event["sites"][member]
+            has_cause = name in struck or not self._sites[member].is_alive or reason == "it holds another state"
+            # A newcomer falls with its sender, and a site may be late because it waits for one that is missing.
+            if member == before.receiver or reason == "it missed the deadline":
+                has_cause |= bool(struck - {HUB}) or (member == before.receiver and HUB in struck)
+            if not has_cause:
+                raise RuleBroken(f"The healthy site {name} was dropped.")
+        is_steady = all(each.is_cut and each.ended == math.inf for each in recent)
+        is_settled = all(each.began < self._world.now - 0.8 * TIMEOUT for each in recent)
+        if dropped and recent and is_steady and is_settled and not before.receiver and event.get("is_link"):
+            names = [get_name(member) for member in before.members]
+            if len(job.members) < self._count_connected(names):
+                raise RuleBroken(f"More sites than {_list_names(job.members)} could have stayed.")
+            kept = [get_name(member) for member in job.members]
+            if any(self._is_cut(*pair, ("drop", "reject")) for pair in combinations(kept, 2)):
+                raise RuleBroken(f"The sites {_list_names(job.members)} were kept, but cannot all reach each other.")
+
+    def _count_connected(self, names):
+        for size in range(len(names), 0, -1):
+            for sites in combinations(names, size):
+                if not any(self._is_cut(*pair) for pair in combinations(sites, 2)):
+                    return size
+        return 0
+
+    # The sites.
+
+    def check_weights(self, trainer):
+        state = (trainer.steps, trainer.weight)
+        if trainer.position.round and self._weights.setdefault(trainer.position, state) != state:
+            raise RuleBroken(f"{trainer.site.name} has other weights after round {trainer.position.round}.")
+
+    def check_transfer(self, trainer, before):
+        if trainer.position.round < before.round:
+            raise RuleBroken(f"{trainer.site.name} gave up round {before.round} for round {trainer.position.round}.")
+        self.check_weights(trainer)
+
+    def check_end(self, site):
+        """Check that a site has ended for a good reason."""
+        text = str(site.error or "")
+        self.note(f"{site.name} ends" + (f": {text[:200]}" if text else ""))
+        has_cuts = any(fault.is_cut and site.name in fault.names for fault in self._list_recent())
+        if not text or site.model != "ours":
+            return
+        if site.has_trained:
+            raise RuleBroken(f"{site.name} has died while it was training.")
+        if "cannot reach" in text and has_cuts and f"{site.name} at" in text and text.count(" at 10.") == 2:
+            return
+        if "another job" in text and site.position.round <= self._highest:
+            return
+        if "the model is" not in text or "stranger" not in {each.name for each in self._sites.values()}:
+            raise RuleBroken(f"{site.name} has ended without a good reason.")
+
+    def check_result(self, sites):
+        results = {(trainer.steps, trainer.weight) for site in sites for trainer in site.trainers}
+        if len(results) > 1 or any(site.error for site in sites) or not self.job.is_finished:
+            raise RuleBroken("The sites have not finished with the same weights.")
+
+
+def _list_names(sites):
+    return ", ".join(map(get_name, sites)) or "no site"

@@ -1,0 +1,501 @@
+"""Run the real protocol of sites through seeded faults in virtual time, and check its rules.
+
+    python tests/support/site_simulation.py --minutes 15       # as many seeds as fit, on all cores
+    python tests/support/site_simulation.py --seed 17          # replay one seed, and print its history
+    python tests/support/site_simulation.py --revert blame     # undo one safeguard, to see that a rule catches it
+
+A seed draws 2 to 8 sites, their links and options, and a few faults that may overlap. Then everything is repaired, and
+all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
+"""
+
+import argparse
+import multiprocessing
+import os
+import random
+import sys
+import time
+import traceback
+import zlib
+from collections import Counter
+from contextlib import ExitStack
+from functools import partial
+from unittest import mock
+
+import torch
+from site_rules import TIMEOUT, Referee
+from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreServer, World
+
+from anabranch.comm.membership import member
+from anabranch.comm.membership.admission import Admission
+from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position
+from anabranch.comm.membership.member import Hooks, Membership, Rejoined
+from anabranch.comm.membership.protocol import Proposal, RoundProtocol
+from anabranch.comm.membership.settings import SiteSettings
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
+from anabranch.comm.membership.verdicts import Arrival
+from anabranch.comm.processes import JOIN_SECONDS
+from anabranch.errors import CommunicationError, UsageError
+
+RECOVERY_SECONDS = 150
+
+
+def make_update(name, step):
+    return zlib.crc32(f"{name} {step}".encode()) / 2**32 + 0.5
+
+
+class Reducer:
+    """The collective of a site's processes."""
+
+    def __init__(self, size):
+        self._size, self._waiting = size, []
+
+    def __call__(self, process, x, op):
+        if self._size == 1:
+            return
+        done = process.make_event()
+        self._waiting.append((x, op, done))
+        if len(self._waiting) == self._size:
+            calls, self._waiting = self._waiting, []
+            if len({(x.shape, x.dtype, op) for x, op, _ in calls}) > 1:
+                raise RuleBroken("The processes of a site made different collective calls.")
+            rows = torch.stack([x for x, *_ in calls])
+            result = rows.sum(0) if op == "sum" else rows.amax(0)
+            for x, _, event in calls:
+                x.copy_(result)
+                event.set()
+        done.wait()
+
+
+class Trainer:
+    """One process of a site. A step is a round, and the model is one number."""
+
+    def __init__(self, site, rank, process):
+        self.site, self.rank, self.process = site, rank, process
+        self.steps, self.weight, self.membership = 0, 0.0, None
+
+    def run(self):
+        site, job = self.site, self.site.job
+        coordinator = SimulatedCoordinator(job.hub.ip, 1, process=self.process)
+        settings = SiteSettings(
+            coordinator,
+            site.id,
+            {"the model": site.model},
+            job.min_replicas,
+            job.deadline,
+            site_rank=self.rank,
+            site_size=job.site_size,
+            system=self.process,
+            network=self.process,
+        )
+        membership = self.membership = Membership(settings, site.origin, partial(site.reduce, self.process))
+        membership.protocol.max_bytes = 1000
+        membership.hooks = Hooks(save=self.save, keep=self.keep)
+        try:
+            self._enter()
+            while not self._try(self._train):
+                self._enter_until_member()
+            self._run_round(CLOSING)
+        finally:
+            membership.close()
+
+    @property
+    def position(self):
+        return self.membership.protocol.position if self.membership else self.site.origin
+
+    def save(self):
+        if self.rank == 0 and self.position.round:
+            self.site.job.disks[self.site.name] = (self.position, self.steps, self.weight)
+
+    def keep(self):
+        self.site.job.referee.note(f"{self.site.name} keeps its state of round {self.position.round}")
+        return "kept"
+
+    def _enter(self):
+        """Enter as `train` does, with the checkpoint, or as `spread` does, which loads it afterwards."""
+        site, membership = self.site, self.membership
+        if site.job.loads_late:
+            self._enter_until_member(is_provisional=True)
+            self.process.block(site.pace)
+            if not site.checkpoint:
+                if not self._try(lambda: membership.confirm_entry(self._export)):
+                    self._enter_until_member()
+                return
+            membership.protocol.client.update_status(is_trained=True)
+        if site.checkpoint and site.checkpoint[0].round >= self.position.round:
+            position, self.steps, self.weight = site.checkpoint
+            membership.protocol.admission.restore(position)
+        self._enter_until_member()
+
+    def _enter_until_member(self, **options):
+        while not self._try(lambda: self.membership.enter(self._export, **options)):
+            pass
+
+    def _try(self, work):
+        before = self.position
+        try:
+            work()
+        except Rejoined as rejoined:
+            self.steps, self.weight = rejoined.steps, float(rejoined.tensors["weight"])
+            self.site.job.referee.check_transfer(self, before)
+            return False
+        return True
+
+    def _export(self):
+        return self.steps, {"weight": torch.tensor([self.weight], dtype=torch.float64)}
+
+    def _train(self):
+        while self.steps < self.site.job.limit:
+            self.process.block(self.site.pace)
+            self.membership.protocol.client.update_status(step=self.steps + 1)
+            self._run_round(REGULAR)
+            if self.steps % self.site.job.save_every == 0 or self.site.name not in self.site.job.disks:
+                self.save()
+            if self.steps < self.site.job.limit:
+                self.membership.admit(self._export)
+
+    def _run_round(self, phase):
+        update = make_update(self.site.name, self.steps)
+
+        def exchange(link, weight):
+            total = torch.tensor([update * weight], dtype=torch.float64)
+            if link:
+                link.allreduce(total, "mean")
+            return float(total)
+
+        proposal = Proposal(Arrival(self.steps + 1, phase, 1, update, 1), 1, [self.weight], exchange)
+        total, weight = self.membership.finish_round(self.membership.start_round(proposal))
+        if phase == REGULAR:
+            contributors = self.membership.log[-1]["contributors"]
+            mean = sum(make_update(name, self.steps) for name in contributors) / len(contributors)
+            if abs(total / weight - mean) > 1e-9:
+                raise RuleBroken(f"{self.site.name} has applied another mean than that of {contributors}.")
+            self.steps, self.weight = self.steps + 1, self.weight + total / weight
+            self.site.has_trained = True
+            self.site.job.referee.check_weights(self)
+
+
+class Site:
+    """One start of a site. If one of its processes fails, the launcher ends the others."""
+
+    def __init__(self, job, name, model="ours"):
+        world = job.world
+        self.job, self.name, self.model, self.host = job, name, model, job.hosts[name]
+        self.id, self.origin = f"{name}#{world.take_number():x}", Position(world.take_number(), 0, 0)
+        self.checkpoint, self.began, self.has_trained = job.disks.get(name), world.now, False
+        self.pace = job.pace * world.rng.uniform(0.8, 1.2)
+        self.reduce, self.error = Reducer(job.site_size), None
+        self.trainers = [Trainer(self, rank, Process(world, self.host)) for rank in range(job.site_size)]
+        self.futures = [trainer.process.start(trainer.run) for trainer in self.trainers]
+        for future in self.futures:
+            future.add_done_callback(lambda done: world.call_later(0.01, partial(self._end, done.exception())))
+
+    @property
+    def is_alive(self):
+        return self.trainers[0].process.is_alive
+
+    @property
+    def position(self):
+        return self.trainers[0].position
+
+    def kill(self):
+        for trainer in self.trainers:
+            trainer.process.kill()
+
+    def _end(self, error):
+        if self.is_alive and (error or all(future.done() for future in self.futures)):
+            self.error = error
+            self.kill()
+            if error and not isinstance(error, UsageError | CommunicationError):
+                raise RuleBroken("".join(traceback.format_exception(error)))
+            self.job.referee.check_end(self)
+
+
+class SimulatedJob:
+    """The sites and the coordinator of one seed, and the faults that strike them."""
+
+    def __init__(self, seed):
+        rng = self.rng = random.Random(seed)
+        self.world = World(random.Random(f"delays {seed}"))
+        self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])
+        self.site_size = rng.choice([1, 1, 2]) if len(self.names) <= 3 else 1
+        self.min_replicas, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, None, 1.5 * TIMEOUT])
+        self.pace, self.save_every = rng.choice([0.2, 0.6, 1.2]), rng.choice([1, 3, 10])
+        self.loads_late, self.limit = rng.random() < 0.5, sys.maxsize
+        self.hub = Host("coordinator", "10.0.0.1", rng.uniform(0.001, 0.01))
+        everyone = enumerate([*self.names, "newcomer", "stranger"])
+        self.hosts = {name: Host(name, f"10.0.1.{n}", rng.uniform(0.005, 0.04)) for n, name in everyone}
+        self.sites, self.disks, self.faults, self._repairs = {}, {}, Counter(), 0
+        self.referee = Referee(self)
+        options = ("site_size", "min_replicas", "deadline", "pace", "save_every", "loads_late")
+        self.referee.note(f"{len(self.names)} sites, " + ", ".join(f"{n}={getattr(self, n)}" for n in options))
+
+    def run(self):
+        world, rng = self.world, self.rng
+        self._start_coordinator()
+        for name in self.names:
+            self._later(rng.uniform(0, 1), partial(self._start, name))
+        if rng.random() < 0.85:
+            self._await_everyone()
+        for _ in range(rng.randint(1, 3)):
+            world.run(rng.uniform(0, 1.5))
+            fault = rng.choices(list(FAULTS), list(FAULTS.values()))[0]
+            self.faults[fault.__name__.strip("_")] += 1
+            fault(self)
+            if rng.random() < 0.5:
+                world.run(RECOVERY_SECONDS, lambda: not self._repairs)
+        world.run(RECOVERY_SECONDS, lambda: not self._repairs)
+        self._await_everyone()
+        self.limit = max(trainer.steps for name in self.names for trainer in self.sites[name].trainers) + 2
+        if not world.run(30, lambda: not any(site.is_alive for site in self.sites.values())):
+            raise RuleBroken("The job did not finish.")
+        self.referee.check_result([self.sites[name] for name in self.names])
+
+    def _await_everyone(self):
+        """Act as an operator until all sites have completed a round together."""
+        commits = self.referee.commits
+
+        def look():
+            job = self.referee.job
+            sites = [site for site in self.sites.values() if site.is_alive]
+            has_state = self.disks.keys() & set(self.names) or any(site.position.round for site in sites)
+            is_foreign = job.settings_hash not in ("", self.referee.digest)
+            if not self._repairs and (is_foreign or (job.has_progress and not (has_state or job.members))):
+                self.referee.note("the operator begins a new job")
+                self._kill_all(0.1)
+                self._restart_coordinator(0.05)
+            for name in self.names:
+                if not (self._repairs or self.sites[name].is_alive):
+                    if "another job" in str(self.sites[name].error):
+                        self.disks.pop(name, None)
+                    self._start(name)
+            ids = {site.id for site in self.sites.values() if site.is_alive}
+            is_complete = job.last and set(job.last.weights) == ids and len(ids) == len(self.names)
+            return not self._repairs and self.referee.commits > commits and is_complete
+
+        if not self.world.run(RECOVERY_SECONDS, look):
+            waits = [
+                f"{site.name}: {trainer.membership.protocol.waiting_for}"
+                for site in self.sites.values()
+                for trainer in site.trainers
+                if site.is_alive and trainer.membership
+            ]
+            raise RuleBroken(f"The sites do not train together again. They wait for {waits}.")
+
+    def _later(self, seconds, repair):
+        def run():
+            self._repairs -= 1
+            repair()
+
+        self._repairs += 1
+        self.world.call_later(seconds, run)
+
+    def _draw_seconds(self):
+        return self.rng.choice([self.rng.uniform(0.1, TIMEOUT), self.rng.uniform(TIMEOUT, 3.5 * TIMEOUT)])
+
+    def _start(self, name, model="ours"):
+        if name not in self.sites or not self.sites[name].is_alive:
+            site = self.sites[name] = Site(self, name, model)
+            self.referee.note_start(site)
+
+    def _start_coordinator(self):
+        if not (self.referee.server and self.referee.server.process.is_alive):
+            self.referee.note_coordinator(StoreServer(Process(self.world, self.hub), self.referee.check_event))
+
+    def _stop(self, name):
+        if name in self.sites and self.sites[name].is_alive:
+            self.sites[name].kill()
+            self.referee.note_fault(f"{name} is killed", name)
+
+    def _kill(self, name=None, seconds=None):
+        """Kill a site. It may return with an empty disk, or with an older checkpoint."""
+        name = name or self.rng.choice(self.names)
+        self._stop(name)
+        if self.rng.random() < 0.3 and len(self.disks.keys() & set(self.names)) > 1:
+            self.disks.pop(name, None)
+        elif self.rng.random() < 0.3 and name in self.sites and self.sites[name].checkpoint:
+            self.disks[name] = self.sites[name].checkpoint
+        self._later(seconds or self._draw_seconds(), partial(self._start, name))
+
+    def _kill_all(self, seconds=None):
+        for name in self.names:
+            self._kill(name, seconds or self.rng.choice([self._draw_seconds(), self.rng.uniform(0, 5 * TIMEOUT)]))
+
+    def _power_cut(self):
+        self._kill_all()
+        self._restart_coordinator()
+
+    def _restart_coordinator(self, seconds=None):
+        self.referee.server.process.kill()
+        self.referee.note_fault("the coordinator is killed")
+        self._later(seconds or self._draw_seconds() / 2, self._start_coordinator)
+        if not seconds and self.rng.random() < 0.5:
+            self.rng.choice([self._visit, self._start_stranger])()
+
+    def _freeze_coordinator(self):
+        self._suspend(self.referee.server.process, "the coordinator")
+
+    def _freeze(self):
+        if sites := [site for name, site in self.sites.items() if name in self.names]:
+            site = self.rng.choice(sites)
+            self._suspend(self.rng.choice(site.trainers).process, site.name, site.name)
+
+    def _suspend(self, process, label, *names):
+        process.is_frozen = process.is_alive
+        end = self.referee.note_fault(f"{label} freezes", *names, lasts=True)
+        self._later(self._draw_seconds(), lambda: (process.thaw(), end()))
+
+    def _cut(self, name, others, seconds=None):
+        """Cut the links from the site `name` to the hosts `others`, in both directions or in one."""
+        kind, host = self.rng.choice(["drop", "drop", "reject", "closed"]), self.hosts[name]
+        pairs = [(host, other) for other in others], [(other, host) for other in others]
+        pairs = self.rng.choice([*pairs, pairs[0] + pairs[1]])
+        pairs = [pair for pair in pairs if pair not in self.world.cuts]
+        self.world.cuts |= dict.fromkeys(pairs, kind)
+        text = f"{kind}: " + ", ".join(f"{source.name} to {target.name}" for source, target in pairs)
+        end = self.referee.note_cut(text, name, [other.name for other in others])
+
+        def repair():
+            for pair in pairs:
+                del self.world.cuts[pair]
+            end()
+
+        self._later(seconds or self._draw_seconds(), repair)
+
+    def _list_others(self, name):
+        return [self.hosts[other] for other in self.names if other != name]
+
+    def _cut_pair(self):
+        name = self.rng.choice(self.names)
+        self._cut(name, [self.rng.choice(self._list_others(name))])
+
+    def _isolate(self):
+        name = self.rng.choice([*self.names, self.names[0]])
+        self._cut(name, self._list_others(name))
+
+    def _unplug(self):
+        name = self.rng.choice(self.names)
+        self._cut(name, self.rng.choice([[self.hub], [self.hub, *self._list_others(name)]]))
+
+    def _cut_coordinator(self):
+        pairs = [(self.hub, host) for host in self.hosts.values() if (self.hub, host) not in self.world.cuts]
+        self.world.cuts |= dict.fromkeys(pairs, "drop")
+        end = self.referee.note_fault("the coordinator is cut off", lasts=True)
+        self._later(self._draw_seconds(), lambda: ([self.world.cuts.pop(pair) for pair in pairs], end()))
+
+    def _change_address(self):
+        host = self.hosts[self.rng.choice(self.names)]
+        host.ip = f"10.1.{self.world.take_number()}.1"
+        self.referee.note_fault(f"{host.name} gets the address {host.ip}", host.name)
+
+    def _visit(self, seconds=None):
+        """Start a site that has no checkpoint, and kill it later."""
+        self.disks.pop("newcomer", None)
+        self._start("newcomer")
+        self._later(seconds or self._draw_seconds() + 1, partial(self._stop, "newcomer"))
+
+    def _visit_behind_firewall(self):
+        seconds = self.rng.choice([2, 2, 8]) * TIMEOUT
+        others = self.rng.sample(self._list_others(""), self.rng.choice([1, len(self.names)]))
+        self._stop("newcomer")
+        self._cut("newcomer", others, seconds + 0.1)
+        self._visit(seconds)
+
+    def _start_stranger(self):
+        """Start a site with another model, and perhaps with more rounds than the job."""
+        self.disks["stranger"] = self.rng.choice([None, (Position(1, 1000, 1 << 32), 1000, 0.0)])
+        self._start("stranger", "another")
+        self._later(self._draw_seconds() + 1, partial(self._stop, "stranger"))
+
+
+FAULTS = {
+    SimulatedJob._kill: 3,
+    SimulatedJob._kill_all: 3,
+    SimulatedJob._power_cut: 2,
+    SimulatedJob._freeze: 3,
+    SimulatedJob._restart_coordinator: 3,
+    SimulatedJob._freeze_coordinator: 1,
+    SimulatedJob._cut_coordinator: 1,
+    SimulatedJob._cut_pair: 3,
+    SimulatedJob._isolate: 3,
+    SimulatedJob._unplug: 1,
+    SimulatedJob._change_address: 1,
+    SimulatedJob._visit_behind_firewall: 2,
+    SimulatedJob._start_stranger: 1,
+}
+
+
+def drop_newest(protocol, job):
+    if has_misses := protocol._has_misses(job, is_certain=True):
+        protocol._post(job, "drop", sites={job.members[-1]: "it cannot reach the others"}, is_link=True)
+    return has_misses
+
+
+REVERTS = {
+    "displacement": [(Job, "has_progress", property(lambda _: False))],
+    "grace": [(Admission, "awaits_newer_state", lambda *_: False)],
+    "newcomer": [
+        (Admission, "_find_broken_link", lambda *_: ""),
+        (Admission, "list_waiting", lambda _, job: [*job.candidates]),
+    ],
+    "blame": [(RoundProtocol, "_drop_unreachable", drop_newest)],
+    "outage": [(StoreClient, "clock", property(lambda client: client.system.now(), lambda *_: None))],
+}
+"""The safeguards that can be undone, each as the attributes that replace it."""
+
+
+def simulate(seed, revert=None):
+    """Run one seed, and return the broken rule or "", the history, and the counts of the faults."""
+    job = SimulatedJob(seed)
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.dict(os.environ, {HEARTBEAT_SECONDS: str(TIMEOUT), JOIN_SECONDS: "1800"}))
+        stack.enter_context(mock.patch.object(member, "notice", job.referee.note_warning))
+        for patch in REVERTS[revert] if revert else ():
+            stack.enter_context(mock.patch.object(*patch, create=True))
+        stack.callback(job.world.close)
+        try:
+            job.run()
+        except RuleBroken as error:
+            return str(error), list(job.referee.history), job.faults
+        return "", list(job.referee.history), job.faults + Counter({f"jobs of {len(job.names)} sites": 1})
+
+
+def describe_failure(seed, problem, history, lines=25):
+    replay = f"Replay it with: python tests/support/site_simulation.py --seed {seed}"
+    return "\n".join([f"Seed {seed}: {problem}", history[0], *history[1:][-lines:], replay])
+
+
+def run_seed(revert, seed):
+    torch.set_num_threads(1)
+    return seed, *simulate(seed, revert)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, help="Replay this seed, and print its whole history.")
+    parser.add_argument("--first", type=int, default=0, help="The first seed.")
+    parser.add_argument("--minutes", type=float, default=1)
+    parser.add_argument("--processes", type=int, default=os.cpu_count())
+    parser.add_argument("--revert", choices=REVERTS)
+    options = parser.parse_args()
+    if options.seed is not None:
+        problem, history, _ = simulate(options.seed, options.revert)
+        print(*history, problem or "All rules held.", sep="\n")
+        return bool(problem)
+    began, seeds, failures, counts = time.monotonic(), 0, 0, Counter()
+    with multiprocessing.Pool(options.processes, maxtasksperchild=200) as pool:
+        numbers = range(options.first, options.first + int(options.minutes * 600 * options.processes))
+        for seed, problem, history, faults in pool.imap(partial(run_seed, options.revert), numbers):
+            seeds, failures, counts = seeds + 1, failures + bool(problem), counts + faults
+            if problem:
+                print(describe_failure(seed, problem, history), end="\n\n", flush=True)
+            if seeds % 100 == 0:
+                print(f"{seeds} seeds, {failures} failed", flush=True)
+            if time.monotonic() - began > 60 * options.minutes:
+                break
+    print(*(f"{count:6} {name.replace('_', ' ')}" for name, count in sorted(counts.items())), sep="\n")
+    print(f"{failures} of {seeds} seeds failed.")
+    return bool(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
