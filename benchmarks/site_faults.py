@@ -3,14 +3,15 @@
     python benchmarks/site_faults.py --rig FOLDER      # 200 faults on four hosts, as root; ten minutes
     python benchmarks/site_faults.py --faults 12       # on loopback, without cut links
 
-The faults are kills of a site or of all sites, freezes, cut links, and kills and freezes of the coordinator. Each comes
-at a random moment, or during a synchronization, or while a site receives the state. Killed sites restart with or
-without their last checkpoint. A fault may begin before the previous one has ended. The jobs differ in their strategy,
-and in whether their sites are sharded. The heartbeat timeout is 2 s.
+The faults are kills of a site or of all sites, freezes, links that fail for one site or for one pair, and kills and
+freezes of the coordinator. Each comes at a random moment, or during a synchronization, or while a site receives the
+state. A killed site may return with an empty disk, as long as one checkpoint remains. A fault may begin before the
+previous one has ended. The jobs differ in their strategy, and in whether their sites are sharded. The heartbeat timeout
+is 2 s.
 
 After each round, every member logs a checksum and a few projections of the common weights. The checksums must be equal.
 The projections must match a serial replay of the membership log, which is written here from the papers' formulas.
-A job with a codec is checked only for equality.
+A job with a codec is checked only for equality. No site may end with an error, and no job may begin again from zero.
 """
 
 import argparse
@@ -99,7 +100,7 @@ class Shared:
         self.limit.fill_(sys.maxsize)
 
 
-def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int, start: str, *, resumes: bool) -> None:
+def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int, start: str) -> None:
     """Train as process `rank` of site `number`. `start` is a path that is unique to this start of the site."""
     name, model = f"site{number}", make_model()
     if spec.shards > 1:
@@ -112,13 +113,13 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
                 file.write(json.dumps(entry | {"site": name}) + "\n")
 
     instrument(write, shared.phases[number])
-    optimizer, checkpoint = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.{rank}.safetensors"
+    optimizer, pointer = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.complete"
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas}
     with anabranch.spread(model, optimizer, spec.strategy, every=EVERY, **options) as replica:
-        if resumes and (identity := resume(replica, checkpoint)):
+        if identity := resume(replica, pointer, rank):
             is_common = torch.equal(read_weights(model), read_common(replica, model))
             write({"kind": "resume", "id": identity, "time": time.time(), "is_common": is_common})
-        logged = len(replica.membership_log)
+        logged, is_first = len(replica.membership_log), True
         while (step := replica.steps) < shared.limit:
             x, y = make_batch(name, step)
             optimizer.zero_grad()
@@ -133,8 +134,9 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
                 write(
                     {"kind": "weights", "id": entry["id"], "crc": zlib.crc32(weights.numpy()), "at": project(weights)}
                 )
-                if entry["round"] % 3 == 0 or not checkpoint.exists():
-                    save(replica, checkpoint)
+                if entry["round"] % 3 == 0 or is_first:
+                    is_first = False
+                    save(replica, pointer, rank, entry["id"])
 
 
 def read_weights(model: nn.Linear) -> Tensor:
@@ -161,23 +163,28 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> None:
     Membership._log, protocol.receive_state = log_and_write, show_and_receive
 
 
-def save(replica: anabranch.Spread, path: Path) -> None:
+def save(replica: anabranch.Spread, pointer: Path, rank: int, identity: int) -> None:
+    """Save this process's part of the round `identity`, and then make the file `pointer` name that checkpoint."""
     state = {name: x.to_local() if isinstance(x, DTensor) else x for name, x in replica.state_dict().items()}
-    safetensors.torch.save_file({name: x.clone() for name, x in state.items()}, path.with_suffix(".partial"))
-    path.with_suffix(".partial").replace(path)
+    path = pointer.with_suffix(f".{identity}.{rank}")
+    safetensors.torch.save_file({name: x.clone() for name, x in state.items()}, f"{path}.partial")
+    Path(f"{path}.partial").replace(path)
+    if dist.is_initialized():  # A kill may come between the saves of the shards.
+        dist.barrier()
+    if rank == 0:
+        pointer.with_suffix(".partial").write_text(str(identity), encoding="utf-8")
+        pointer.with_suffix(".partial").replace(pointer)
 
 
-def resume(replica: anabranch.Spread, path: Path) -> int:
-    """Offer the site's checkpoint to the job, and return the ID of the round that the site then holds."""
-    saved = safetensors.torch.load_file(path) if path.exists() else {}
-    identities = [saved["membership"].tolist() if saved else None]
-    if dist.is_initialized():  # A kill may have come between the saves of the shards.
-        dist.all_gather_object(identities := identities * dist.get_world_size(), identities[0])
-    if saved and all(identity == identities[0] for identity in identities):
-        state = replica.state_dict()
-        for name, x in state.items():
-            (x.to_local() if isinstance(x, DTensor) else x).copy_(saved[name])
-        replica.load_state_dict(state)
+def resume(replica: anabranch.Spread, pointer: Path, rank: int) -> int:
+    """Offer the site's checkpoint to the job. Return the ID of the round that the site then holds, or 0 without one."""
+    if not pointer.exists():
+        return 0
+    saved = safetensors.torch.load_file(pointer.with_suffix(f".{pointer.read_text(encoding='utf-8')}.{rank}"))
+    state = replica.state_dict()
+    for name, x in state.items():
+        (x.to_local() if isinstance(x, DTensor) else x).copy_(saved[name])
+    replica.load_state_dict(state)
     return int(replica.state_dict()["membership"].flatten()[2])
 
 
@@ -187,12 +194,13 @@ class Controller:
     def __init__(self, spec: JobSpec, hosts: Hosts, rng: random.Random) -> None:
         self.spec, self.hosts, self.rng, self.shared = spec, hosts, rng, Shared()
         self.problems, self.faults = list[str](), Counter[str]()
+        self.empty_disks = 0
         self._repairs: list[tuple[float, Callable[[], object]]] = []
         self._coordinator: int | None = hosts.start_coordinator()
         self._sites: dict[int, list[int]] = {}
         self._finished, self._starts = set[int](), 0
         for number in range(SITES):
-            self._start(number, resumes=False)
+            self._start(number)
 
     def run(self, faults: int) -> None:
         """Inject the faults, let the job recover, and have it finish."""
@@ -236,10 +244,10 @@ class Controller:
 
         return wait_until(look, seconds) and not self.problems
 
-    def _start(self, number: int, *, resumes: bool) -> None:
+    def _start(self, number: int) -> None:
         self._starts += 1
         start = str(self.hosts.folder / f"start{self._starts}")
-        work = partial(run_site, self.spec, self.hosts, self.shared, number, start=start, resumes=resumes)
+        work = partial(run_site, self.spec, self.hosts, self.shared, number, start=start)
         self._sites[number] = [
             self.hosts.start(number, f"site{number}", partial(work, rank)) for rank in range(self.spec.shards)
         ]
@@ -247,10 +255,16 @@ class Controller:
     def _after(self, seconds: float, repair: Callable[[], object]) -> None:
         self._repairs.append((time.monotonic() + seconds, lambda: repair()))
 
-    def _kill(self, number: int, *, resumes: bool) -> None:
+    def _empty_disk(self, number: int) -> None:
+        """Delete the checkpoint of a site that has been killed, if the first site's remains. That one is never lost."""
+        if number != 0 and (self.hosts.folder / "site0.complete").exists():
+            (self.hosts.folder / f"site{number}.complete").unlink(missing_ok=True)
+            self.empty_disks += 1
+
+    def _kill(self, number: int) -> None:
         self.hosts.kill(*self._sites.pop(number))
         self.shared.phases[number] = TRAINING
-        self._after(self.rng.uniform(0, 0.8), partial(self._start, number, resumes=resumes))
+        self._after(self.rng.uniform(0, 0.8), partial(self._start, number))
 
     def _restart_coordinator(self) -> None:
         self._coordinator = self.hosts.start_coordinator()
@@ -261,7 +275,7 @@ class Controller:
             return
         moment = rng.choice(["at random", "in a synchronization", "in a join"])
         if moment == "in a join" and len(self._sites) == SITES:  # Somebody has to join.
-            self._kill(rng.choice([*self._sites]), resumes=True)
+            self._kill(rng.choice([*self._sites]))
             self.faults["kill, at random"] += 1
         phase = {"in a synchronization": SYNCHRONIZING, "in a join": RECEIVING}.get(moment)
         if phase and not self._wait(lambda: (phases == phase).any(), 4):
@@ -271,18 +285,20 @@ class Controller:
         kinds = (
             ["kill"] * 4 + ["freeze"] * 3 + ["kill all", "kill coordinator", "kill coordinator", "freeze coordinator"]
         )
-        kind, number = rng.choice(kinds + ["cut off", "cut link"] * 2 * hosts.on_rig), rng.choice([*self._sites])
+        if hosts.on_rig:
+            kinds += ["cut off", "cut link", "isolate", "cut pair", "cut pair"]
+        kind, number = rng.choice(kinds), rng.choice([*self._sites])
         seconds = rng.uniform(0.2, 1.6 * TIMEOUT)
         if "coordinator" in kind and self._coordinator is None:
             return
         self.faults[f"{kind}, {moment}"] += 1
         with (hosts.folder / "faults.log").open("a", encoding="utf-8") as log:
             print(time.strftime("%X"), kind, number, f"{seconds:.1f} s", moment, self.shared.steps.tolist(), file=log)
-        if kind == "kill":  # A site without a checkpoint could found a second job, if it were ever alone.
-            self._kill(number, resumes=self.spec.min_replicas == 1 or number == 0 or rng.random() < 0.5)
-        elif kind == "kill all":
-            for each in list(self._sites):
-                self._kill(each, resumes=True)
+        if kind in ("kill", "kill all"):
+            for each in [number] if kind == "kill" else list(self._sites):
+                self._kill(each)
+                if rng.random() < 0.5:
+                    self._empty_disk(each)
         elif kind == "kill coordinator":
             hosts.kill(self._coordinator)
             self._coordinator = None
@@ -293,9 +309,12 @@ class Controller:
             self._after(seconds, partial(hosts.send_signal, process, signal.SIGCONT))
         else:
             others = [host for host in range(hosts.count) if host != number]
-            for other in others if kind == "cut off" else [rng.choice(others)]:
+            peers = [host for host in others if host < SITES]
+            choices = {"cut off": others, "isolate": peers, "cut pair": [rng.choice(peers)]}
+            seconds += TIMEOUT if kind in ("isolate", "cut pair") else 0  # long enough for a site to be blamed
+            for other in choices.get(kind, [rng.choice(others)]):
                 hosts.set_link(number, other, is_up=False)
-                self._after(1.5 * seconds, partial(hosts.set_link, number, other, is_up=True))
+                self._after(min(1.5 * seconds, 2.5 * TIMEOUT), partial(hosts.set_link, number, other, is_up=True))
 
 
 @dataclass
@@ -347,6 +366,8 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     problems = [
         f"The weights differ after round {rounds[key]['round']}." for key in checksums if len(checksums[key]) > 1
     ]
+    if sum(entry["round"] == 1 for entry in rounds.values()) > 1:
+        problems.append("The job has begun again from untrained weights.")
     if "bf16" in spec.strategy:
         return problems, len(rounds), None
     weights = make_model().weight.detach().flatten()
@@ -381,7 +402,8 @@ def main() -> int:
         failed |= bool(problems := controller.problems + problems)
         replay = "no replay" if error is None else f"replay off by {error:.1g}"
         print(f"{spec.strategy}, {spec.shards} per site, min_replicas={spec.min_replicas}")
-        print(f"  {controller.faults.total()} faults, {rounds} rounds, {replay}, {time.monotonic() - began:.0f} s")
+        counts = f"{controller.faults.total()} faults, {controller.empty_disks} empty disks, {rounds} rounds"
+        print(f"  {counts}, {replay}, {time.monotonic() - began:.0f} s")
         print(*(f"  FAILED: {problem}\n" for problem in problems[:5]), sep="", end="", flush=True)
     print(f"{faults.total()} faults:", *(f"  {count:3} {kind}" for kind, count in sorted(faults.items())), sep="\n")
     return int(failed)

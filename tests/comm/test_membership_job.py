@@ -7,14 +7,15 @@ import torch
 
 from anabranch.comm.membership.group import receive_state
 from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position, encode
+from anabranch.comm.membership.settings import SiteSettings
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Coordinator, read_heartbeat_seconds
 from anabranch.errors import CommunicationError, UsageError
 
 
 class Log:
-    def __init__(self, members="ab", site_size=1):
+    def __init__(self, members="ab"):
         self.text = b""
-        self.post("claim", job=Job(members=list(members), site_size=site_size, position=Position(7, 0, 0)).to_json())
+        self.post("claim", job=Job(members=list(members), position=Position(7, 0, 0)).to_json())
 
     @property
     def job(self):
@@ -24,58 +25,96 @@ class Log:
         attempt = self.job.attempt if attempt is None else attempt
         self.text += encode({"kind": kind, "attempt": attempt, "id": f"{len(self.text)}", **content})
 
-    def vote(self, *processes, phase=REGULAR, weight=1):
-        for process in processes:
-            self.post("arrive", process=process, arrival=[4, phase, weight])
-            self.post("vote", process=process)
+    def vote(self, *sites, phase=REGULAR, norm=1):
+        for site in sites:
+            self.post("arrive", site=site, arrival=[4, phase, 1, norm, 1])
+            self.post("vote", site=site)
+
+    def admit(self, site, sender="a"):
+        self.post("request", group=self.job.group, site=site)
+        self.post("admit", site=site, sender=sender, limit=9)
 
 
-def test_last_vote_of_all_site_size_commits_the_round():
-    log = Log(site_size=2)
-    log.vote("a#0", "a#1", "b#0")
+def test_round_is_committed_once_all_members_have_arrived_and_voted():
+    log = Log()
+    log.vote("a")
+    log.post("vote", site="b")  # Another process of a site can be quicker than the one that arrives for it.
     assert log.job.position.round == 0
     assert log.job.list_absent() == ["b"]
     group = log.job.group
-    log.vote("b#1")
+    log.post("arrive", site="b", arrival=[4, REGULAR, 1])
     assert (log.job.position.round, log.job.last.weights, log.job.group) == (1, {"a": 1, "b": 1}, group)
+
+
+def test_position_counts_the_sites_of_its_round_unless_an_earlier_release_has_saved_it():
+    log = Log("abc")
+    log.vote(*"abc")
+    assert log.job.position.sites == 3
+    assert [Position(7, 5, history).sites for history in (2**32 - 1, 2**61 + 5)] == [0, 0]
 
 
 def test_drop_and_commit_exclude_each_other_whichever_comes_first():
     dropped, committed = Log(), Log()
     attempt = dropped.job.attempt
-    dropped.vote("a#0")
+    dropped.vote("a")
     dropped.post("drop", sites={"b": "it fell silent"})
-    dropped.post("arrive", attempt, process="b#0", arrival=[4, REGULAR, 1])
-    dropped.post("vote", attempt, process="b#0")
+    dropped.post("arrive", attempt, site="b", arrival=[4, REGULAR, 1])
+    dropped.post("vote", attempt, site="b")
     assert (dropped.job.position.round, dropped.job.members, dropped.job.votes) == (0, ["a"], [])
-    committed.vote("a#0", "b#0")
+    committed.vote("a", "b")
     committed.post("drop", attempt, sites={"b": "it fell silent"})
     assert (committed.job.position.round, committed.job.members) == (1, ["a", "b"])
 
 
-def test_newcomer_is_ready_with_all_of_its_site_size_and_falls_with_its_source():
-    log = Log(site_size=2)
-    log.post("admit", site="c", limit=9)
-    log.post("ready", transfer=log.job.transfer, process="c#0", seconds=1)
-    assert log.job.ready == ["a", "b"]
+def test_newcomer_is_admitted_only_on_request_and_falls_with_its_sender():
+    log = Log()
+    log.post("admit", site="c", sender="b", limit=9)
+    assert log.job.members == ["a", "b"]
+    log.admit("c", sender="b")
+    assert (log.job.members, log.job.ready) == (["a", "b", "c"], ["a", "b"])
     before = log.text
-    log.post("ready", transfer=log.job.transfer, process="c#1", seconds=1)
+    log.post("ready", transfer=log.job.transfer, seconds=1)
     assert log.job.ready == ["a", "b", "c"]
     log.text = before
-    log.post("drop", sites={"a": "it ended"})
-    assert log.job.members == ["b"]
+    log.post("drop", sites={"b": "it ended"})
+    assert (log.job.members, log.job.get_setback("c").times) == (["a"], 0)
+
+
+def test_removals_are_counted_by_name_and_change_the_sender_until_the_site_completes_a_round():
+    log = Log()
+    senders = []
+    for site in ("c#1", "c#2", "c#3"):
+        senders.append(log.job.choose_sender(site))
+        log.admit(site, senders[-1])
+        log.post("drop", sites={site: "no data arrived"}, is_link=True)
+    assert (senders, log.job.get_setback("c#4").times) == (["a", "b", "a"], 3)
+    log.admit("c#4")
+    log.post("ready", transfer=log.job.transfer, seconds=1)
+    log.vote("a", "b", "c#4")
+    assert not log.job.setbacks
+
+
+def test_commit_leaves_out_an_update_that_is_far_larger_than_the_earlier_ones():
+    log = Log()
+    log.vote("a", "b")
+    log.vote("a")
+    log.vote("b", norm=20)
+    assert (log.job.last.weights, log.job.norm) == ({"a": 1, "b": 0}, 1)
 
 
 def test_closing_round_ends_the_job():
     log = Log()
-    log.vote("a#0", "b#0", phase=CLOSING)
+    log.vote("a", "b", phase=CLOSING)
     assert (log.job.is_finished, log.job.members) == (True, [])
 
 
 def test_snapshot_stands_for_its_log():
     log = Log()
-    log.vote("a#0", "b#0", "a#0")
-    log.post("address", group=log.job.group, key="0", value="ff")
+    log.vote("a", "b")
+    log.post("drop", sites={"b": "it fell silent"})
+    log.post("hello", site="c")
+    log.admit("c")
+    log.vote("a")
     assert Job.from_log(log.job.to_log()) == log.job
 
 
@@ -125,9 +164,14 @@ def test_invalid_heartbeat_timeout_is_an_error(text, monkeypatch):
         read_heartbeat_seconds()
 
 
-def test_job_is_sent_under_the_keys_of_earlier_releases():
-    sent = json.loads(Job(settings_hash="abc", site_size=3).to_log())["job"]
-    assert (sent["terms"], sent["lanes"]) == ("abc", 3)
-    assert not {"settings_hash", "site_size"} & {*sent}
-    job = Job.from_log(encode({"kind": "snapshot", "job": {"terms": "abc", "lanes": 3}}))
-    assert (job.settings_hash, job.site_size) == ("abc", 3)
+def test_settings_of_a_model_with_very_many_tensors_fit_into_the_store_and_are_all_compared():
+    shared = {
+        f"the parameter layers.{number}.mlp.experts.weight": "bfloat16 [4096, 14336]" for number in range(200_000)
+    }
+    settings = SiteSettings(Coordinator(), "a#1", shared)
+    other = SiteSettings(
+        Coordinator(), "b#1", shared | {"the parameter layers.199999.mlp.experts.weight": "float32 [1]"}
+    )
+    assert len(settings.published) < 1 << 20
+    assert settings.digest != other.digest
+    assert "the remaining settings and parameters" in settings.describe_difference(other.published)

@@ -1,17 +1,19 @@
 """Faults at fixed points of the protocol, in forked processes. `test_site_faults.py` runs this script."""
 
+import gc
 import json
 import os
 import signal
 import sys
 import time
 import traceback
+from contextlib import suppress
 from pathlib import Path
 
 import torch
 import torch._dynamo  # imported once, before the forks
 import torch.distributed as dist
-from site_threads import Coordinator, flatten, list_contributors, make_model, take_step, train, wait_until
+from site_threads import Coordinator, Crash, flatten, list_contributors, make_model, take_step, train, wait_until
 from time_limits import scale_timeout
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -209,6 +211,38 @@ def kill_in_join():
     os.waitpid(fork(run_site, coordinator, 1, lambda: intercept(protocol, "receive_state", 1, die)), 0)
     newcomer = fork(run_site, coordinator, 1)
     check([result(stayer), result(newcomer)], [["01", "0", "0", "01"], ["01", "0", "01", "01"]])
+
+
+def visitors():
+    """Without the cycle collector, the threads and sockets for a site that has come and gone are released."""
+    coordinator = Remote()
+
+    def count():
+        return sum(len(list(Path(f"/proc/self/{name}").iterdir())) for name in ("task", "fd"))
+
+    def stay():
+        gc.disable()
+        counts = []
+
+        def look(replica):
+            counts.append(count())
+            (FOLDER / "started").touch()
+            time.sleep(0.02)
+            if (FOLDER / "left").exists() and replica.size == 1:
+                wait_until(lambda: count() <= counts[5] + 1)
+                raise Crash
+
+        with suppress(Crash):
+            train(coordinator, 0, steps=10**6, min_replicas=1, before_step=look)
+        return max(counts) - counts[5]
+
+    stayer = fork(stay)
+    wait_until((FOLDER / "started").exists)
+    for site in (1, 2):
+        leave = lambda replica: list_contributors(replica) and die()  # noqa: E731
+        os.waitpid(fork(lambda n=site, f=leave: train(coordinator, n, steps=10**6, min_replicas=1, before_step=f)), 0)
+    (FOLDER / "left").touch()
+    assert result(stayer) > 5
 
 
 def fixed_sites():

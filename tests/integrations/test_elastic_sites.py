@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 import torch
 from site_threads import Coordinator, Crash, flatten, list_contributors, make_model, start, take_step, train, wait_until
+from sklearn.datasets import load_digits
 from time_limits import scale_timeout
 from torch import nn
 
@@ -16,6 +17,7 @@ from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
+from anabranch.training.config import resolution
 
 ELASTIC = ["averaging", "bmuf", "diloco", "streaming-diloco", "slowmo"]
 
@@ -174,6 +176,124 @@ def test_update_that_is_not_finite_is_left_out_of_its_round(coordinator):
     replicas = finish(start(train, coordinator, 0), start(train, coordinator, 1, before_step=at_step(5, spoil)))
     assert list_contributors(replicas[0]) == ["01", "0", "01", "01"]
     assert replicas[0].weights.isfinite().all()
+
+
+@pytest.mark.parametrize("strategy", ["diloco", "streaming-diloco --fragments 2 --delay 1"])
+@pytest.mark.parametrize("step", [3, 11])
+def test_huge_update_is_left_out_and_its_site_recovers(strategy, step, coordinator, recwarn):
+    def explode(replica):
+        for parameter in replica.model.parameters():
+            parameter.data.mul_(1e4)
+
+    replicas = finish(
+        *(
+            start(train, coordinator, n, strategy, before_step=at_step(step, explode) if n == 0 else None)
+            for n in (0, 1)
+        )
+    )
+    assert replicas[0].weights.abs().max() < 5
+    assert list_contributors(replicas[0]).count("1") in (1, 2)
+    assert list_contributors(replicas[0])[-1] == "01"
+    assert any("from the site 0, because that is not finite or far too large" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.3), ("adamw", 0.01)])
+def test_no_update_is_left_out_if_each_site_has_other_labels(optimizer, rate, coordinator):
+    data = load_digits()
+    x, y = torch.tensor(data.data / 16, dtype=torch.float32), torch.tensor(data.target)
+
+    def run(site, labels):
+        model = nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
+        inner = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[optimizer](model.parameters(), rate)
+        rows = torch.isin(y, torch.tensor(labels)).nonzero().flatten()
+        options = {"every": 5, "store": coordinator.address, "site": site, "min_replicas": 3}
+        with anabranch.spread(model, inner, "diloco", **options) as replica:
+            while replica.steps < 150:
+                batch = rows[torch.randint(len(rows), (16,))]
+                inner.zero_grad()
+                nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
+                inner.step()
+        return list_contributors(replica)
+
+    sites = [start(run, name, labels) for name, labels in zip("abc", ([0], [1, 2], [*range(3, 10)]), strict=True)]
+    assert [site.result(scale_timeout(100)) for site in sites] == [["abc"] * 30] * 3
+
+
+@pytest.mark.parametrize("drifter", [0, 1])
+def test_site_whose_common_weights_have_drifted_gets_those_of_the_other(drifter, coordinator):
+    def corrupt(replica):
+        replica._elastic_group._task.registered["common"][40:43] = 0
+
+    hooks = [at_step(5, corrupt) if site == drifter else None for site in (0, 1)]
+    first = start(train, coordinator, 0, before_step=hooks[0])
+    wait_for_job(coordinator)
+    replicas = finish(first, start(train, coordinator, 1, before_step=hooks[1]))
+    dropped = [entry["dropped"] for entry in replicas[1 - drifter].membership_log if entry.get("dropped")]
+    assert dropped == [{str(drifter): "its common weights differ"}]
+
+
+def abandon_job(coordinator, saved_at, crashed_at):
+    """Train one site until it crashes, and return the state that it has saved before."""
+    states = []
+    hook = join_hooks(
+        at_step(saved_at, lambda replica: states.append(replica.state_dict())), at_step(crashed_at, crash)
+    )
+    with pytest.raises(Crash):
+        train(coordinator, 0, min_replicas=1, before_step=hook)
+    return states[0]
+
+
+def test_untrained_site_waits_for_the_checkpoint_and_the_lost_rounds_are_reported(coordinator, recwarn):
+    state = abandon_job(coordinator, 4, 13)
+    untrained = start(train, coordinator, 1, min_replicas=1, steps=24)
+    wait_until(lambda: any("has reached round 3, but this site's weights" in str(each.message) for each in recwarn))
+    hook = at_step(4, await_newcomer)
+    _, untrained = finish(
+        start(train, coordinator, 0, state=state, min_replicas=1, steps=24, before_step=hook), untrained
+    )
+    assert min(entry["step"] for entry in untrained.membership_log) >= 4
+    assert any("continues from round 1, and has lost 2 rounds" in str(each.message) for each in recwarn)
+
+
+def test_job_with_other_settings_cannot_replace_an_unfinished_one(coordinator):
+    abandon_job(coordinator, 4, 5)
+    with pytest.raises(UsageError, match=r"every is 8 here.*unfinished at round 1\. To begin a new job"):
+        train(coordinator, 0, min_replicas=1, every=8)
+
+
+def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_site_keeps_its_own(
+    coordinator, tmp_path, monkeypatch
+):
+    data = torch.randn(40, 6), torch.randint(2, (40,))
+    options = {"test": data, "strategy": "diloco", "every": 4, "max_steps": 40, "batch_size": 5, "progress": False}
+    options |= {"threads": 1, "dtype": "float64"}
+    monkeypatch.setattr(resolution, "SITE_CHECKPOINT_SECONDS", 0.001)
+    has_begun, is_back = threading.Event(), threading.Event()
+
+    class Hook(anabranch.Callback):
+        def __init__(self, step, action):
+            self.step, self.action = step, action
+
+        def on_step(self, _task, step):
+            if step.index == self.step:
+                self.action(None)
+
+    def fit(site, address, hook, **more):
+        return anabranch.fit(
+            make_model(), data, site=site, join=address, out=tmp_path / site, callbacks=[hook], **options, **more
+        )
+
+    earlier = Coordinator()
+    with pytest.raises(Crash):
+        fit("old", earlier.address, Hook(30, crash))
+    hook = Hook(9, lambda _: (has_begun.set(), is_back.wait(scale_timeout(60))))
+    new = start(fit, "new", coordinator.address, hook)
+    has_begun.wait(scale_timeout(60))
+    with closing(StoreClient(store_client.Coordinator.find(coordinator.address))) as watcher:
+        pause = Hook(30, lambda _: (is_back.set(), wait_until(lambda: watcher.job.candidates)))
+        old = fit("old", coordinator.address, pause, resume=True)
+    assert torch.equal(flatten(old.model), flatten(new.result(scale_timeout(100)).model))
+    assert [path.name for path in (tmp_path / "new" / "kept").iterdir()] == ["round-2"]
 
 
 def test_job_without_a_finite_update_diverges(coordinator):

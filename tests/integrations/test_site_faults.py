@@ -13,6 +13,7 @@ from warm_python import python
 HERE = Path(__file__).parent
 SCENARIOS = ["undisturbed", "kill_in_exchange", "kill_shard_in_exchange", "kill_ddp_rank_in_exchange"]
 SCENARIOS += ["kill_before_vote", "freeze", "kill_in_join", "fixed_sites", "lost_worker"]
+SCENARIOS += ["visitors"] if Path("/proc/self/task").exists() else []
 
 
 @pytest.mark.core

@@ -46,7 +46,8 @@ class Referee:
     def note_coordinator(self, server):
         self.server, self.job, self._highest = server, Job(), 0
         self._started_at = self._world.now
-        self.note_fault("the coordinator starts")
+        if self._world.now:
+            self.note_fault("the coordinator starts")
 
     def note_warning(self, text):
         self._warnings.append((self._world.now, text))
@@ -54,7 +55,7 @@ class Referee:
             self.note(f"warning: {text[:150]}")
 
     def note_fault(self, text, *names, lasts=False, is_cut=False):
-        """Record a fault of the sites `names`, or of the coordinator. If it `lasts`, return the function that ends it."""
+        """Record a fault of the sites `names` or of the coordinator, and return the function that ends one that lasts."""
         fault = Fault(self._world.now, names or (HUB,), is_cut=is_cut)
         self._faults.append(fault)
         self.note(text.upper())
@@ -147,7 +148,7 @@ class Referee:
         is_short = len(job.last.weights) < self._simulated.min_replicas and not job.is_finished
         self._alone = [*self._alone, now] if is_short else []
         changes = [at for fault in self._faults for at in (fault.began, fault.ended) if at < math.inf]
-        if sum(at > max(changes) for at in self._alone) > 2:
+        if sum(at > max(changes, default=0) for at in self._alone) > 2:
             raise RuleBroken("The job trains on below min_replicas.")
 
     def _check_warning(self, job, lost):

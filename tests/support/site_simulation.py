@@ -27,11 +27,11 @@ from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreSer
 
 from anabranch.comm.membership import member
 from anabranch.comm.membership.admission import Admission
-from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position
+from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position, get_name
 from anabranch.comm.membership.member import Hooks, Membership, Rejoined
 from anabranch.comm.membership.protocol import Proposal, RoundProtocol
 from anabranch.comm.membership.settings import SiteSettings
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, StoreClient
+from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from anabranch.comm.membership.verdicts import Arrival
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
@@ -218,7 +218,7 @@ class SimulatedJob:
         self.world = World(random.Random(f"delays {seed}"))
         self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])
         self.site_size = rng.choice([1, 1, 2]) if len(self.names) <= 3 else 1
-        self.min_replicas, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, None, 1.5 * TIMEOUT])
+        self.min_replicas, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, 1.5 * TIMEOUT])
         self.pace, self.save_every = rng.choice([0.2, 0.6, 1.2]), rng.choice([1, 3, 10])
         self.loads_late, self.limit = rng.random() < 0.5, sys.maxsize
         self.hub = Host("coordinator", "10.0.0.1", rng.uniform(0.001, 0.01))
@@ -369,8 +369,9 @@ class SimulatedJob:
         self._cut(name, [self.rng.choice(self._list_others(name))])
 
     def _isolate(self):
-        name = self.rng.choice([*self.names, self.names[0]])
-        self._cut(name, self._list_others(name))
+        oldest = [name for name in map(get_name, self.referee.job.members) if name in self.names][:1]
+        name = self.rng.choice(self.rng.choice([oldest, []]) or self.names)
+        self._cut(name, self._list_others(name), self.rng.choice([None, 3 * TIMEOUT]))
 
     def _unplug(self):
         name = self.rng.choice(self.names)
@@ -413,8 +414,8 @@ FAULTS = {
     SimulatedJob._power_cut: 2,
     SimulatedJob._freeze: 3,
     SimulatedJob._restart_coordinator: 3,
-    SimulatedJob._freeze_coordinator: 1,
-    SimulatedJob._cut_coordinator: 1,
+    SimulatedJob._freeze_coordinator: 2,
+    SimulatedJob._cut_coordinator: 2,
     SimulatedJob._cut_pair: 3,
     SimulatedJob._isolate: 3,
     SimulatedJob._unplug: 1,
@@ -438,7 +439,6 @@ REVERTS = {
         (Admission, "list_waiting", lambda _, job: [*job.candidates]),
     ],
     "blame": [(RoundProtocol, "_drop_unreachable", drop_newest)],
-    "outage": [(StoreClient, "clock", property(lambda client: client.system.now(), lambda *_: None))],
 }
 """The safeguards that can be undone, each as the attributes that replace it."""
 

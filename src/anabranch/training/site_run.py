@@ -39,7 +39,8 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
-_OWN_OPTIONS = ("device", "dtype", "products", "eval_every")  # They may suit each site's machines.
+# They may suit each site's machines. `steps` only chooses the defaults of others, and changes when a run stores them.
+_OWN_OPTIONS = ("device", "dtype", "products", "eval_every", "steps")
 _DATA_SETTING = "the hash of the data's {}"
 _DATA_REMEDIES = {
     "columns": "Give all sites the same columns in the same order",
@@ -206,8 +207,8 @@ class SiteRun:
         for name in members:
             if own and name not in self._checked_names and (part := parse_site_part(name)) and part[1] != own[1]:
                 notice(
-                    f"This site reads one of {own[1]} parts of the data, but the site {name} reads one of {part[1]}, so "
-                    f"their examples overlap. Give all sites the same N in {flag('site')} K/N."
+                    f"This site reads one of {own[1]} parts of the data, but the site {name} reads one of {part[1]}, "
+                    f"so their examples overlap. Give all sites the same N in {flag('site')} K/N."
                 )
         self._checked_names.update(members)
 

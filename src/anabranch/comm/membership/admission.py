@@ -31,6 +31,7 @@ _SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordina
 _UNREACHABLE_TIMEOUTS = 6
 _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
+_CHECKPOINT = "a site with a checkpoint"
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 _LINK_REMEDY = (
     "All sites must reach each other directly, on all TCP ports. Open the firewall, use a VPN, or set "
@@ -45,14 +46,14 @@ class Admission:
 
     Attributes:
         is_outside: Whether the site has to wait before it can be a member.
-        lacks_state: Whether it waits because no live site holds the weights that the job has trained.
+        missing_round: The round that the job has reached, if this untrained site waits for its state, and else 0.
         waiting_for: A phrase for messages that names what the site waits for, or "".
         warnings: Sentences for the user, which the training thread removes and shows.
     """
 
     def __init__(self, settings: SiteSettings, position: Position, peers: Peers) -> None:
         self.is_outside = False
-        self.lacks_state = False
+        self.missing_round = 0
         self.waiting_for = ""
         self.warnings = deque[str]()
         self._settings = settings
@@ -160,10 +161,11 @@ class Admission:
             CommunicationError: The job has finished without the site, or a member cannot be reached.
         """
         self._observe(job)
-        self.lacks_state = False
         place, waiting_for = self._choose_place(job, is_ending=is_ending)
         self.is_outside = place == "outside"
         self.waiting_for = waiting_for
+        if waiting_for != _CHECKPOINT:
+            self.missing_round = 0
         if place == "member":
             self._held = job
             self._timers.pop("unreachable", None)
@@ -173,6 +175,7 @@ class Admission:
     def withdraw(self) -> None:
         """Stop waiting for admission, until the next call of `request`."""
         self.is_outside = False
+        self.missing_round = 0
         self.waiting_for = ""
         self._client.update_status(waits=False)
 
@@ -224,11 +227,8 @@ class Admission:
             return "outside", "a site with a newer state"
         known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
         if known_round and self._position.round == 0:
-            self.lacks_state = True
-            return "outside", (
-                f"a site with a checkpoint, because the job has reached round {known_round:,} and this site's weights "
-                f"are untrained. Resume one. {_NEW_JOB}"
-            )
+            self.missing_round = known_round
+            return "outside", _CHECKPOINT
         # A heartbeat shows only after two readings whether its site is alive.
         heartbeats = [self._client.get_heartbeat(site) for site in job.roster if site != self._site]
         is_unclear = any(heartbeat.beats < 2 and heartbeat.silence < 0.5 for heartbeat in heartbeats)
@@ -381,7 +381,8 @@ class Admission:
             raise CommunicationError(
                 f"This site was removed from the job {times} times, at last because {setback.reason}. {_LINK_REMEDY}."
             )
-        pause = min(2 ** min(setback.times - 1, 10) - 1, _MAX_BACKOFF_TIMEOUTS) * self._client.timeout
+        free = 1 if setback.is_link else 2  # A failed link costs the members more than a site that exits.
+        pause = min(2 ** min(setback.times - free, 10) - 1, _MAX_BACKOFF_TIMEOUTS) * self._client.timeout
         if self._measure("setback", setback.times) < pause:
             return f"the end of a pause of {pause:.0f} s, since this site was removed {setback.times} times in a row"
         return ""
@@ -434,6 +435,11 @@ class Admission:
                 f"round {job.position.round:,}, and has lost {format_count(job.lost_rounds, 'round')}.",
             )
         return False
+
+    def warn_untrained(self, reached: int) -> None:
+        """Tell the user that this site has no trained state, and waits because the job has `reached` that round."""
+        text = f"The job has reached round {reached:,}, but this site's weights are untrained, so it waits."
+        self.warn("untrained", reached, f"{text} Resume a site that has a checkpoint. {_NEW_JOB}.")
 
     def warn(self, topic: str, occasion: object, text: str) -> None:
         """Queue `text` for the user, unless the last warning on `topic` was for the same `occasion`."""

@@ -175,7 +175,7 @@ class Membership:
         Raise `Rejoined` if this site has itself received the job's training state, which replaces its own.
 
         With `is_provisional`, the caller may still load a saved state. The site then does not wait for another that
-        has one, and `confirm_entry` must be called before it trains.
+        has one, and `confirm_entry` must be called when it begins to train.
         """
         began = self._system.now()
         protocol = self.protocol
@@ -345,7 +345,8 @@ class Membership:
             self._system.wait([future], _CHECK_SECONDS)
             if is_done := future.done():
                 future.result()  # An error reaches the other processes as any other does.
-            flags = [True, admission.is_outside, admission.lacks_state, bool(protocol.waiting_for)]
+            missing_round = admission.missing_round
+            flags = [True, admission.is_outside, missing_round > 0, bool(protocol.waiting_for)]
             is_running, is_outside, lacks_state, is_blocked, may_stop = self.max_over_site(
                 *(flag and not is_done for flag in flags), self._system.now() - began > _STOP_SECONDS
             )
@@ -356,8 +357,8 @@ class Membership:
             if lacks_state and cancel:
                 cancel()
                 continue
-            if admission.lacks_state:
-                admission.warn("untrained", True, f"This site waits for {admission.waiting_for}.")
+            if missing_round:
+                admission.warn_untrained(missing_round)
             if is_done and is_outside:  # Another process has missed the outcome, so the site must do without it.
                 future = self._system.start(work)
             self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)

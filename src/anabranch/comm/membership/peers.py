@@ -137,6 +137,9 @@ class Peers:
             },
         )
         self._update_hints()
+        for site in client.job.roster if client.job and rank == "0" else ():
+            if site != self.site and site not in members and self.explain_failure(site):
+                client.post({"kind": "forget", "site": site})
 
     def list_fellows(self) -> list[str]:
         """Return the IDs of the other live sites that have the same shared settings as this one, members or not."""

@@ -150,7 +150,7 @@ class RoundProtocol:
         self._limit = read_join_seconds()
         process = f"{settings.site}#{settings.site_rank}"
         self.client = StoreClient(settings.coordinator, process, (settings.digest, settings.published), self._system)
-        self._workers = Workers(self._system)
+        self._workers = Workers(self._system, keeps_error=False)
         self._connections: Connections | None = None
         self._pair: Connections | None = None  # for the transfer of the state
         self._missing = ""

@@ -436,9 +436,6 @@ class StoreClient:
         self.clock += elapsed
         self._departed |= {process: self.clock for process in self.heartbeats if process not in heartbeats}
         self.heartbeats = heartbeats
-        for site in job.roster if self.process and self._rank == 0 else ():
-            if self.is_silent(site) and site != self._site and site not in job.members:
-                self.post({"kind": "forget", "site": site})
 
     def _clean_up(self, store: Store) -> None:
         """Delete the heartbeat of one process that left long ago, and look for sites of an earlier release."""

@@ -59,9 +59,13 @@ def _release_frames(error: BaseException | None) -> None:
 
 
 class Workers:
-    """Background threads that run until the event `closed` is set, and whose errors reach the caller of `check`."""
+    """Background threads that run until the event `closed` is set.
 
-    def __init__(self, system: System) -> None:
+    With `keeps_error`, an error in one of them reaches the caller of `check`. Otherwise only its future has it.
+    """
+
+    def __init__(self, system: System, *, keeps_error: bool = True) -> None:
+        self._keeps_error = keeps_error
         self.closed = system.make_event()
         self._system = system
         self._running: list[Future[Any]] = []
@@ -86,4 +90,5 @@ class Workers:
 
     def _finish(self, future: Future[Any]) -> None:
         self._running.remove(future)
-        self._error = self._error or future.exception()
+        if self._keeps_error:
+            self._error = self._error or future.exception()

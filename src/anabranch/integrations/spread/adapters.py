@@ -303,10 +303,10 @@ class UserLoopTask(Task):
             yield _PLACEHOLDER
 
     def _has_next_step(self) -> bool:
-        if not self._loop.finishing:
-            _wait_for_loop()
         if self.sites and not self._loop.finishing:
             self.sites.confirm_entry()
+        if not self._loop.finishing:
+            _wait_for_loop()
         return not self._loop.finishing
 
 

@@ -92,7 +92,7 @@ class ElasticGroup:
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
 
-        With `may_load`, a saved state may still be loaded, and `confirm_entry` must be called before the first step.
+        With `may_load`, a saved state may still be loaded, and `confirm_entry` must be called after each step.
         """
         if not self.fixed:
             self._task.settle()
@@ -102,9 +102,13 @@ class ElasticGroup:
             self.membership.enter(self._export, is_provisional=self._is_provisional)
 
     def confirm_entry(self) -> None:
-        """Complete `enter` if it was called with `may_load`. The site may have to wait for a trained state now."""
-        if self._is_provisional:
+        """Complete an `enter` with `may_load`, once a step shows that no state is loaded.
+
+        The site may then have to wait for a trained state, which undoes that step.
+        """
+        if self._is_provisional and self._task.steps > self._first_step:
             self._is_provisional = False
+            self._task.settle()
             self.membership.confirm_entry(self._export)
 
     def expect_saved_state(self) -> None:

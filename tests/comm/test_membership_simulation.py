@@ -1,0 +1,39 @@
+"""A sample of the protocol's simulation. `python tests/support/site_simulation.py` runs many more seeds."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+import site_simulation
+from site_simulation import describe_failure, simulate
+
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_sites_keep_all_rules_through_random_faults(seed):
+    problem, history, _ = simulate(seed)
+    assert not problem, describe_failure(seed, problem, history)
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "first_seed", "rule"),
+    [
+        ("displacement", 3, "Untrained weights have replaced"),
+        ("grace", 1, "resumed without waiting"),
+        ("newcomer", 7, "was admitted, although"),
+        ("blame", 15, "cannot all reach each other"),
+    ],
+)
+def test_simulation_fails_without_a_safeguard(safeguard, first_seed, rule):
+    assert any(rule in simulate(seed, safeguard)[0] for seed in range(first_seed, first_seed + 50))
+
+
+@pytest.mark.processes
+@pytest.mark.full_only
+def test_seed_is_replayed_exactly_in_another_process():
+    command = [sys.executable, site_simulation.__file__, "--seed", "3"]
+    environment = os.environ | {"PYTHONHASHSEED": "1"}
+    printed = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
+    assert printed.splitlines()[:-1] == simulate(3)[1]
