@@ -268,7 +268,7 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
     options = {"test": data, "strategy": "diloco", "every": 4, "max_steps": 40, "batch_size": 5, "progress": False}
     options |= {"threads": 1, "dtype": "float64"}
     monkeypatch.setattr(resolution, "SITE_CHECKPOINT_SECONDS", 0.001)
-    has_begun, is_back = threading.Event(), threading.Event()
+    has_begun = threading.Event()
 
     class Hook(anabranch.Callback):
         def __init__(self, step, action):
@@ -286,11 +286,11 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
     earlier = Coordinator()
     with pytest.raises(Crash):
         fit("old", earlier.address, Hook(30, crash))
-    hook = Hook(9, lambda _: (has_begun.set(), is_back.wait(scale_timeout(60))))
-    new = start(fit, "new", coordinator.address, hook)
-    has_begun.wait(scale_timeout(60))
     with closing(StoreClient(store_client.Coordinator.find(coordinator.address))) as watcher:
-        pause = Hook(30, lambda _: (is_back.set(), wait_until(lambda: watcher.job.candidates)))
+        hook = Hook(9, lambda _: (has_begun.set(), wait_until(lambda: watcher.job.position.round > 2)))
+        new = start(fit, "new", coordinator.address, hook)
+        has_begun.wait(scale_timeout(60))
+        pause = Hook(33, lambda _: wait_until(lambda: watcher.job.candidates or len(watcher.job.members) == 2))
         old = fit("old", coordinator.address, pause, resume=True)
     assert torch.equal(flatten(old.model), flatten(new.result(scale_timeout(100)).model))
     assert [path.name for path in (tmp_path / "new" / "kept").iterdir()] == ["round-2"]

@@ -55,7 +55,7 @@ class Referee:
             self.note(f"warning: {text[:150]}")
 
     def note_fault(self, text, *names, lasts=False, is_cut=False):
-        """Record a fault of the sites `names` or of the coordinator, and return the function that ends one that lasts."""
+        """Record a fault of the sites `names` or of the coordinator, and return the function that ends it."""
         fault = Fault(self._world.now, names or (HUB,), is_cut=is_cut)
         self._faults.append(fault)
         self.note(text.upper())

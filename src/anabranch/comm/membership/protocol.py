@@ -89,27 +89,25 @@ class _Transfer:
         self.connections = connections
         self.future = future
         self._client = client
-        self._messages = connections.messages
-        self._pings = connections.pings
+        self._activity = 0
         self._failed_at: float | None = None
-        self.restart_timers()
+        self.restart_timer()
         future.add_done_callback(lambda _: client.wake())
 
-    def restart_timers(self) -> None:
+    def restart_timer(self) -> None:
         """Count the transfer as active until now."""
-        self._data_at = self._client.clock
-        self._ping_at = self._client.clock
+        self._active_at = self._client.clock
 
     @property
     def has_result(self) -> bool:
         return self.future.done() and self.future.exception() is None
 
     def measure_stall(self) -> float:
-        """Return the seconds since the last data arrived, not counting pings."""
-        if self._messages != self.connections.messages:
-            self._messages = self.connections.messages
-            self._data_at = self._client.clock
-        return self._client.clock - self._data_at
+        """Return the seconds since data or a ping last arrived."""
+        if self._activity != (activity := self.connections.messages + self.connections.pings):
+            self._activity = activity
+            self.restart_timer()
+        return self._client.clock - self._active_at
 
     def has_failed(self, timeout: float) -> bool:
         """Return whether a connection has broken, or neither data nor a ping has arrived for `timeout` seconds.
@@ -118,10 +116,7 @@ class _Transfer:
         """
         now = self._client.clock
         if not self.future.done():
-            if self._pings != self.connections.pings:
-                self._pings = self.connections.pings
-                self._ping_at = now
-            return min(self.measure_stall(), now - self._ping_at) > timeout
+            return self.measure_stall() > timeout
         if not isinstance(self.future.exception(), RuntimeError | UsageError):
             self.future.result()
             return False
@@ -430,7 +425,7 @@ class RoundProtocol:
         outsiders = [site for site in peers.list_fellows() if site not in job.members]
         misses = {site: peers.list_misses(site) for site in [*job.members, *outsiders]}
         kept = choose_connected(job.members, outsiders, misses)
-        reasons = {}
+        reasons = dict[str, str]()
         for member in job.members:
             for other in job.members:
                 if member not in kept and other in kept and (other in misses[member] or member in misses[other]):
@@ -474,8 +469,9 @@ class RoundProtocol:
                 raise error
             return
         if job.list_absent():
-            transfer.restart_timers()
-        if transfer.measure_stall() > _DIAGNOSIS_SECONDS and self._drop_unreachable(job):
+            transfer.restart_timer()
+        # On a link that is full, plain pings can fail while data still arrives.
+        if transfer.measure_stall() > self.client.timeout / 2 and self._drop_unreachable(job):
             return
         if not transfer.has_failed(self.client.timeout * (1.5 + job.failures)):
             return

@@ -29,7 +29,7 @@ def select_checkpoint(run: RunDirectory, comm: Communicator | None = None) -> Pa
     names, is_finished = json.loads(broadcast_text(comm, listing) if comm else listing)
     damaged: dict[Path, str] = {}
     for name in reversed(names):
-        checkpoint = run.checkpoints / name
+        checkpoint: Path = run.checkpoints / name
         if damage := _find_damage_together(checkpoint, comm):
             damaged[checkpoint] = damage
             continue
