@@ -507,9 +507,7 @@ class Spread:
             )
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
-        if self._elastic_group:
-            self._elastic_group.expect_saved_state()
-        if self._elastic_group and self._elastic_group.is_outdated(
+        if self._elastic_group and not self._elastic_group.offer_state(
             runner_states[0], saved := int(runner_states[0]["steps"])
         ):
             notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")

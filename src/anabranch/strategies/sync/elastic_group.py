@@ -71,7 +71,7 @@ class ElasticGroup:
         self._phase = REGULAR
         self._has_new_round = False
         self._left_out = 0  # rounds in a row
-        self._is_provisional = False
+        self._is_provisional = True  # until the site has loaded a state or has begun to train
         self._expected_sample: tuple[Position, list[float]] | None = None
 
     def attach(self, task: Any, roles: TensorRoles) -> None:
@@ -96,9 +96,8 @@ class ElasticGroup:
         """
         if not self.fixed:
             self._task.settle()
-            client = self.membership.protocol.client
-            client.update_status(step=self._task.steps)
-            self._is_provisional = may_load and client.status.get("is_provisional", True)
+            self.membership.protocol.client.update_status(step=self._task.steps)
+            self._is_provisional &= may_load
             self.membership.enter(self._export, is_provisional=self._is_provisional)
 
     def confirm_entry(self) -> None:
@@ -107,13 +106,8 @@ class ElasticGroup:
         The site may then have to wait for a trained state, which undoes that step.
         """
         if self._is_provisional and self._task.steps > self._first_step:
-            self._is_provisional = False
-            self._task.settle()
+            self._end_provisional()
             self.membership.confirm_entry(self._export)
-
-    def expect_saved_state(self) -> None:
-        """Tell the other sites that this one has offered its saved state, so that they need not wait for another."""
-        self.membership.protocol.client.update_status(is_trained=True, is_provisional=False)
 
     def connect_fixed(self) -> Communicator:
         """Like `enter`, for a job with a fixed number of sites. Return their communicator."""
@@ -168,6 +162,7 @@ class ElasticGroup:
 
     def start_round(self, x: Tensor, weight: float, exchange: RoundFunction) -> Round:
         """Start a round for the update `x`. `exchange` gets this site's weight, which is 0 if `x` is left out."""
+        self._end_provisional()  # The round itself waits for whatever the site lacks.
         sample, mean_square = self._sample_common()
         norm = compute_norm(x)
         squares = self.membership.sum_over_site(norm * norm, mean_square * len(x))
@@ -226,12 +221,21 @@ class ElasticGroup:
         )
         return torch.tensor([[[self.membership.protocol.position.origin, steps, digest]]], device="cpu")
 
-    def is_outdated(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
-        """Return whether the job has gone beyond a saved state."""
-        position = self.membership.protocol.position
+    def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
+        """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
         if MEMBERSHIP in tensors:
-            return bool(tensors[MEMBERSHIP].flatten()[1] < position.round)
-        return (steps if steps >= self._task.steps else 0) < position.round
+            saved_round = int(tensors[MEMBERSHIP].flatten()[1])
+        else:
+            saved_round = steps if steps >= self._task.steps else 0
+        protocol = self.membership.protocol
+        self._is_provisional = False
+        if saved_round <= protocol.position.round:  # The others need not wait for a newer state from this site.
+            protocol.client.update_status(is_trained=True, is_provisional=False)
+        return saved_round >= protocol.position.round
+
+    def _end_provisional(self) -> None:
+        self._is_provisional = False
+        self.membership.protocol.client.update_status(is_provisional=False)
 
     def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
         """Return the received tensors, and this site's own for the rest."""
