@@ -264,6 +264,8 @@ class Controller:
     def _kill(self, number: int) -> None:
         self.hosts.kill(*self._sites.pop(number))
         self.shared.phases[number] = TRAINING
+        if self.rng.random() < 0.5:
+            self._empty_disk(number)
         self._after(self.rng.uniform(0, 0.8), partial(self._start, number))
 
     def _restart_coordinator(self) -> None:
@@ -297,8 +299,6 @@ class Controller:
         if kind in ("kill", "kill all"):
             for each in [number] if kind == "kill" else list(self._sites):
                 self._kill(each)
-                if rng.random() < 0.5:
-                    self._empty_disk(each)
         elif kind == "kill coordinator":
             hosts.kill(self._coordinator)
             self._coordinator = None
