@@ -30,6 +30,10 @@ def test_update_is_left_out_if_it_is_far_above_both_the_others_and_the_earlier_o
     assert weigh_updates([Arrival(4, 0, 1, norm, 10) for norm in norms], earlier) == expected
 
 
+def test_updates_of_weights_that_begin_at_zero_may_grow_quickly():
+    assert weigh_updates([Arrival(4, 0, 1, 0.1, 1e-8)], 1e-8) == [1]
+
+
 def make_header(*sample, has_changed=False):
     return Header(Arrival(4, 0, 1), 10, has_changed, list(sample))
 

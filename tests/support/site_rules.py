@@ -164,9 +164,9 @@ class Referee:
         sites = [site for site in self._sites.values() if site.is_alive or site.name in ended]
         trained = {site.name for site in sites if site.checkpoint or site.has_trained}
         awaited = set(before.awaited or map(get_name, before.last.weights if before.last else ()))
-        if len(trained) < min(position.sites, len(awaited) or math.inf) and not (
-            awaited and awaited <= {site.name for site in sites}
-        ):
+        are_all_back = awaited and awaited <= {site.name for site in sites}
+        is_behind = before.has_progress and position.origin == before.position.origin and position < before.position
+        if not are_all_back and (is_behind or len(trained) < min(position.sites, len(awaited) or math.inf)):
             raise RuleBroken(f"The job was resumed without waiting for more sites than {sorted(trained)}.")
 
     def _check_admission(self, before, name):

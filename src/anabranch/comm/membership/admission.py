@@ -223,7 +223,7 @@ class Admission:
         if known_round and (conflict := self._find_conflict(job)) is not None:
             problem = f"{conflict}. That job has no sites now, but is unfinished at round {known_round:,}. {_NEW_JOB}"
             return self._refuse(job, problem) if conflict else ("pending", "")
-        if self._has_newer_fellow():
+        if self._has_newer_fellow(job):
             return "outside", "a site with a newer state"
         known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
         if known_round and self._position.round == 0:
@@ -237,10 +237,11 @@ class Admission:
             return "pending", ""
         return ("pending", "") if is_unclear and not settings.initial_sites else self._claim(job)
 
-    def _has_newer_fellow(self) -> bool:
-        rounds = [self._get_position(site).round for site in self._peers.list_fellows()]
-        if self._client.job and not self._client.job.is_finished:
-            self._later_round = max([self._later_round, *rounds])
+    def _has_newer_fellow(self, job: Job) -> bool:
+        """Return whether a live site with the same settings holds more rounds, other than those of a finished job."""
+        positions = map(self._get_position, self._peers.list_fellows())
+        rounds = [each.round for each in positions if not (job.is_finished and each.origin == job.position.origin)]
+        self._later_round = max([self._later_round, *rounds])
         return max(rounds, default=0) > self._position.round
 
     def _get_position(self, site: str) -> Position:
@@ -280,7 +281,8 @@ class Admission:
         is_latest = self._has_contributed and position == job.position
         is_complete = is_latest or settings.is_fixed or bool(settings.initial_sites)
         expected = claimed.expected or position.sites
-        claimed = replace(claimed, expected=0 if is_complete or expected < 2 else expected)
+        was_alone = expected < 2 and set(claimed.awaited) <= {get_name(self._site)}
+        claimed = replace(claimed, expected=0 if is_complete or was_alone else expected)
         self._client.post({"kind": "claim", "attempt": job.attempt, "job": claimed.to_json(), **self._link})
         return "pending", ""
 
@@ -421,8 +423,12 @@ class Admission:
             statuses[self._site] = self._client.status
             names = [get_name(site) for site, status in statuses.items() if not status.get("is_provisional")]
             trained = sum(bool(status.get("is_trained")) for status in statuses.values())
-            are_all_back = trained >= job.expected or (bool(job.awaited) and set(job.awaited) <= set(names))
-            is_over = seconds > GRACE_TIMEOUTS * self._client.timeout or (are_all_back and not self._has_newer_fellow())
+            are_all_back = bool(job.awaited) and set(job.awaited) <= set(names)
+            # Default names change with each start. But a count includes sites that left the job long ago.
+            are_all_back |= trained >= job.expected and not job.lost_rounds
+            is_over = seconds > GRACE_TIMEOUTS * self._client.timeout or (
+                are_all_back and not self._has_newer_fellow(job)
+            )
             if is_over and self._settings.site_rank == 0:
                 self._client.post({"kind": "resume", "attempt": job.attempt})
             return True

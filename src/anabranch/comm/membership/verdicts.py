@@ -9,6 +9,7 @@ from typing import NamedTuple
 _TOO_LARGE = 10.0  # times the norm of both the other sites' updates and the earlier ones
 _TOO_LARGE_AT_FIRST = 100.0  # times the norm of the other sites' updates, while no earlier ones are known
 _TOO_LARGE_FOR_ALL = 1000.0  # times the norm of the earlier updates, whatever the other sites send
+_ALLOWED_FOR_ALL = 10.0  # Weights that begin at zero give no scale, and a warm-up can multiply their updates.
 _SMALLEST_REFERENCE = 0.003  # of the weights' norm. A smaller update harms nothing, however quiet the rounds were.
 _MEMORY = 0.95  # The share of the largest earlier norm that still counts one round later.
 _TOLERANCE = 1e-3  # Different processors round differently, so the common weights may drift a little.
@@ -51,7 +52,7 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
     for index, arrival in enumerate(arrivals):
         others = [other for number, other in enumerate(arrivals) if number != index and other.weight and other.norm]
         floor = _SMALLEST_REFERENCE * min(each.model_norm for each in [arrival, *others])
-        limit = _TOO_LARGE_FOR_ALL * max(earlier_norm, floor) if earlier_norm else math.inf
+        limit = max(_TOO_LARGE_FOR_ALL * max(earlier_norm, floor), _ALLOWED_FOR_ALL) if earlier_norm else math.inf
         if others and earlier_norm:
             typical = statistics.median_low(other.norm for other in others)
             limit = min(limit, _TOO_LARGE * max(typical, earlier_norm, floor))
