@@ -14,10 +14,12 @@ from site_threads import wait_until
 from time_limits import scale_timeout
 from torch.distributed import HashStore, PrefixStore
 
-from anabranch.comm.membership import store_client
+from anabranch.comm.membership import network, store_client
 from anabranch.comm.membership.network import Network
 from anabranch.comm.membership.peers import Peers
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS, Coordinator, StoreClient
+from anabranch.comm.torch.group import Rendezvous
+from anabranch.utils.platforms import list_sockets
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +179,25 @@ def test_address_that_cannot_work_is_not_dialed_and_both_ends_are_named(status, 
     text = pair[0].describe_link("a#1", "b#1")
     assert text.startswith(f"a at 127.0.0.1 cannot reach b at {status['address'][0]}")
     assert problem in text
+
+
+@pytest.mark.skipif(platform.system() != "Linux", reason="Only there can Gloo's sockets be found.")
+def test_connections_of_gloo_are_kept_alive_and_older_ones_are_left_alone(monkeypatch):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    monkeypatch.setattr(network, "is_loopback", lambda _: False)
+    store, earlier = HashStore(), list_sockets()
+    with socket.create_server(("127.0.0.1", 0)) as older:
+        groups = [
+            site_threads.start(Network().make_group, Rendezvous(store, n, 2, "127.0.0.1", 60), "x") for n in (0, 1)
+        ]
+        assert [group.result(scale_timeout(60)).size() for group in groups] == [2, 2]
+        assert not older.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    flags = []
+    for descriptor, _ in list_sockets() - earlier:
+        with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+            if not connection.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                flags.append(connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+    assert flags == [1, 1]
 
 
 @pytest.mark.skipif(platform.system() != "Linux", reason="The interface has another name.")

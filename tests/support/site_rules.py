@@ -198,6 +198,8 @@ class Referee:
                 has_cause |= bool(struck - {HUB}) or (member == before.receiver and HUB in struck)
             if not has_cause:
                 raise RuleBroken(f"The healthy site {name} was dropped.")
+        if not (dropped or recent or event["sites"]):
+            raise RuleBroken("A round was repeated without a fault.")
         is_steady = all(each.is_cut and each.ended == math.inf for each in recent)
         is_settled = all(each.began < self._world.now - 0.8 * TIMEOUT for each in recent)
         if dropped and recent and is_steady and is_settled and not before.receiver and event.get("is_link"):

@@ -155,9 +155,11 @@ class Trainer:
 
     def _run_round(self, phase):
         update = make_update(self.site.name, self.steps)
+        preparation = 2 * TIMEOUT if (self.site.name, self.steps) == self.site.job.long_preparation else 0
 
         def exchange(link, weight):
             total = torch.tensor([update * weight], dtype=torch.float64)
+            self.process.block(preparation)
             if link:
                 link.allreduce(total, "mean")
             return float(total)
@@ -221,6 +223,7 @@ class SimulatedJob:
         self.min_replicas, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, 1.5 * TIMEOUT])
         self.pace, self.save_every = rng.choice([0.2, 0.6, 1.2]), rng.choice([1, 3, 10])
         self.loads_late, self.limit = rng.random() < 0.5, sys.maxsize
+        self.long_preparation = ("b", rng.randrange(40))  # as for a large model. Most jobs end before that step.
         self.hub = Host("coordinator", "10.0.0.1", rng.uniform(0.001, 0.01))
         everyone = enumerate([*self.names, "newcomer", "stranger"])
         self.hosts = {name: Host(name, f"10.0.1.{n}", rng.uniform(0.005, 0.04)) for n, name in everyone}

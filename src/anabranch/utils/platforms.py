@@ -11,6 +11,8 @@ import platform
 import re
 import shlex
 import signal
+import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -83,12 +85,38 @@ def find_interface_address(name: str) -> str:
     if sys.platform == "win32":
         return ""
     import fcntl
-    import socket
 
     request = 0x8915 if IS_LINUX else 0xC0206921  # SIOCGIFADDR
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         return socket.inet_ntoa(fcntl.ioctl(probe, request, name.encode()[:15].ljust(40, b"\0"))[20:24])
     return ""
+
+
+def list_sockets() -> set[tuple[int, int]]:
+    """Return the descriptor and the inode of each of this process's sockets, or none on a system other than Linux."""
+    sockets = set()
+    for path in OWN_DESCRIPTORS.iterdir() if IS_LINUX and OWN_DESCRIPTORS.exists() else ():
+        with suppress(OSError):
+            if stat.S_ISSOCK((status := os.fstat(int(path.name))).st_mode):
+                sockets.add((int(path.name), status.st_ino))
+    return sockets
+
+
+def keep_connection_alive(descriptor: int, host: str, seconds: int) -> None:
+    """Have Linux probe a TCP connection of a library every `seconds` while it is idle, if its own address is `host`."""
+    if sys.platform != "linux":
+        return
+    with suppress(OSError):
+        # With this type, Python leaves the socket's blocking mode alone.
+        connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+        try:
+            if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[0] == host:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 60)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        finally:
+            connection.detach()
 
 
 def is_root() -> bool:

@@ -401,8 +401,7 @@ class Admission:
         return [
             site
             for site in job.candidates
-            if (heartbeat := self._client.get_heartbeat(site)).is_live
-            and heartbeat.status.get("waits")
+            if self._client.get_heartbeat(site).is_live
             and peers.reaches(site)
             and not peers.explain_failure(site)
             and not any(site in peers.list_misses(each) or each in peers.list_misses(site) for each in job.members)

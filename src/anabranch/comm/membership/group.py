@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any, cast
@@ -29,8 +29,6 @@ _MAX_HEADER_BYTES = 16 << 20
 _PINNED_BYTES = 16 << 20
 _PIECE_BYTES = 16 << 20
 _SENT_AHEAD_BYTES = 64 << 20
-_PING_TAG = 2**30
-_PING_SECONDS = 1.0
 _CLOSED = "The connections to the other sites were closed."
 
 
@@ -51,21 +49,17 @@ class Connections:
     Their threads are started by `workers`. Another thread may close the connections, which makes every pending wait
     raise a `RuntimeError`.
 
-    While they are open, the sites ping each other on every connection. That keeps firewalls from forgetting it, and
-    tells a peer that is still preparing its data from a broken link.
-
     Attributes:
-        messages: The number of messages that have been sent or received, apart from pings.
-        pings: The number of times that all peers have answered a ping.
+        messages: The number of messages that have been sent or received.
     """
 
     def __init__(self, peers: Peers, workers: Workers, job: Job, name: str, sites: Sequence[str]) -> None:
         self.name = name
         self.messages = 0
-        self.pings = 0
+        self.sites = list(sites)
+        self._waits: list[None] = []
         self._peers = peers
         self._workers = workers
-        self._sites = list(sites)
         self._round_trip = job.round_trip
         count = job.connections or choose_connections(job.round_trip, max(2, len(sites))) or 1
         self._count = min(count, MAX_CONNECTIONS)
@@ -73,25 +67,23 @@ class Connections:
         self._groups: list[Future[ProcessGroup]] = []
         self._link: GlooLink | None = None
 
-    def open(self, meter: LinkMeter) -> GlooLink:
-        """Return the link to the other sites, whose traffic is counted in `meter`.
-
-        The first call establishes the connections, so every one of the sites must make it.
-        """
-        if (link := self._link) is None:
+    def start(self) -> None:
+        """Begin to establish the connections in the background. Every one of the sites must call this."""
+        if not (self._groups or self._closed.is_set()):
             # One group with all connections would make them one after the other, in several round trips each.
-            groups = [self._workers.start(partial(self._connect, number)) for number in range(self._count)]
-            self._groups = groups
-            try:
-                self._peers.client.system.wait(groups)
-                for group in groups:
-                    group.result()
-                link = GlooLink(cast(ProcessGroup, self), self._count, self._round_trip, meter)
-                self._link = link
-                self._workers.start(self._keep_alive)
-            finally:
-                if self._closed.is_set():  # `close` may have run before the groups were known.
-                    self.close()
+            self._groups = [self._workers.start(partial(self._connect, number)) for number in range(self._count)]
+
+    def open(self, meter: LinkMeter) -> GlooLink:
+        """Wait for the connections that `start` has begun, and return the link, whose traffic is counted in `meter`."""
+        if (link := self._link) is None:
+            with self.waiting():
+                self._peers.client.system.wait(self._groups)
+            for number in range(self._count):
+                self._get_group(number)
+            link = GlooLink(cast(ProcessGroup, self), self._count, self._round_trip, meter)
+            self._link = link
+            if self._closed.is_set():  # `close` has run meanwhile.
+                self._link = None
         return link
 
     def close(self) -> None:
@@ -107,24 +99,24 @@ class Connections:
     def _connect(self, number: int) -> ProcessGroup:
         peers = self._peers
         host = peers.host
-        others = [site for site in self._sites if site != peers.site]
+        others = [site for site in self.sites if site != peers.site]
         store = _PeerStore(peers, self.name, host, others, self._closed)  # It must stay alive while Gloo calls it.
         rendezvous = Rendezvous(store, self.rank(), self.size(), host, peers.client.timeout)
         return peers.network.make_group(rendezvous, str(number))
 
-    def _keep_alive(self) -> None:
-        peers = [peer for peer in range(self.size()) if peer != self.rank()]
-        ends = [(number, peer) for number in range(self._count) for peer in peers]
-        sent, *received = torch.zeros(len(ends) + 1, 1, dtype=torch.uint8, device="cpu")
-        with suppress(RuntimeError):  # The next exchange meets the same error.
-            while not self._closed.wait(min(_PING_SECONDS, self._peers.client.timeout / 4)):
-                works = []
-                for (number, peer), out in zip(ends, received, strict=True):
-                    works.append(self._get_group(number).recv([out], peer, _PING_TAG))
-                    works.append(self._get_group(number).send([sent], peer, _PING_TAG))
-                for work in works:
-                    work.wait(GLOO_TIMEOUT)
-                self.pings += 1
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the calling thread as waiting for another site, for the duration of the context."""
+        self._waits.append(None)
+        try:
+            yield
+        finally:
+            self._waits.pop()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a thread waits for another site. If none does, a lack of messages says nothing about the link."""
+        return bool(self._waits)
 
     def _get_group(self, tag: int) -> ProcessGroup:
         if not (groups := self._groups):
@@ -135,11 +127,11 @@ class Connections:
 
     def rank(self) -> int:
         """Return the number of this site among the connected sites."""
-        return self._sites.index(self._peers.site)
+        return self.sites.index(self._peers.site)
 
     def size(self) -> int:
         """Return the number of connected sites, including this one."""
-        return len(self._sites)
+        return len(self.sites)
 
     def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> "_WatchedWork":
         """Start sending `tensors` to the site with the number `to`. The `tag` selects the connection."""
@@ -158,7 +150,8 @@ class _WatchedWork:
         self._work = work
 
     def wait(self) -> None:
-        self._work.wait(GLOO_TIMEOUT)
+        with self._connections.waiting():
+            self._work.wait(GLOO_TIMEOUT)
         self._connections.messages += 1
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from anabranch.comm.torch.group import INTERFACES, LOOPBACK, ProcessGroup, Rendezvous, find_route_address, make_group
-from anabranch.utils.platforms import find_interface_address
+from anabranch.utils.platforms import find_interface_address, keep_connection_alive, list_sockets
 
 Address = tuple[str, int]
 Responder = Callable[[bytes], bytes]
@@ -73,8 +73,18 @@ class Network:
         return connection
 
     def make_group(self, rendezvous: Rendezvous, name: str) -> ProcessGroup:
-        """Create the Gloo group `name`, with one connection between any two of its ranks. All of them must call it."""
-        return make_group(rendezvous, name, rendezvous.rank, rendezvous.size, 1)
+        """Create the Gloo group `name`, with one connection between any two of its ranks. All of them must call it.
+
+        Firewalls forget idle connections, so the system probes them. Messages over Gloo would do that too, but they
+        make TCP's congestion control forget the link's rate, which slowed the next exchange by half.
+        """
+        earlier = list_sockets()
+        group = make_group(rendezvous, name, rendezvous.rank, rendezvous.size, 1)
+        if not is_loopback(rendezvous.address):
+            seconds = max(1, int((rendezvous.timeout or 0) / 8))
+            for descriptor, _ in list_sockets() - earlier:  # Gloo does not expose its sockets.
+                keep_connection_alive(descriptor, rendezvous.address, seconds)
+        return group
 
 
 @dataclass

@@ -89,7 +89,8 @@ class _Transfer:
         self.connections = connections
         self.future = future
         self._client = client
-        self._activity = 0
+        self._messages = connections.messages
+        self._marks: list[object] = []
         self._failed_at: float | None = None
         self.restart_timer()
         future.add_done_callback(lambda _: client.wake())
@@ -103,14 +104,24 @@ class _Transfer:
         return self.future.done() and self.future.exception() is None
 
     def measure_stall(self) -> float:
-        """Return the seconds since data or a ping last arrived."""
-        if self._activity != (activity := self.connections.messages + self.connections.pings):
-            self._activity = activity
+        """Return the seconds since any of the connected sites made progress, as their heartbeats tell.
+
+        Preparing data is progress too, so no timeout depends on the size of a model.
+        """
+        client = self._client
+        connections = self.connections
+        is_preparing = not (self.future.done() or connections.is_waiting)
+        if is_preparing or self._messages != connections.messages:
+            self._messages = connections.messages
+            client.update_status(progress=client.system.now())
             self.restart_timer()
-        return self._client.clock - self._active_at
+        if self._marks != (marks := [client.get_heartbeat(site).status.get("progress") for site in connections.sites]):
+            self._marks = marks
+            self.restart_timer()
+        return client.clock - self._active_at
 
     def has_failed(self, timeout: float) -> bool:
-        """Return whether a connection has broken, or neither data nor a ping has arrived for `timeout` seconds.
+        """Return whether a connection has broken, or no site has made progress for `timeout` seconds.
 
         An error that is not a network error is raised.
         """
@@ -317,6 +328,8 @@ class RoundProtocol:
                 break
         if transfer:
             transfer.connections.close()
+        if tried:
+            self._connect_early(job)
         return [site for site in tried if site in job.ready]
 
     def report_missing_sites(self, job: Job, missing: int, *, awaits_state: bool = False) -> None:
@@ -439,10 +452,18 @@ class RoundProtocol:
 
     # The exchange of updates.
 
-    def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
-        if self._connections is None:
+    def _connect(self, job: Job) -> Connections:
+        """Return the connections between the members of `job`, and begin to establish them if they are new."""
+        if self._connections is None or self._connections.name != job.group:
+            if self._connections:
+                self._connections.close()
             self._connections = Connections(self._peers, self._workers, job, job.group, job.members)
-        connections = self._connections
+            if len(job.members) > 1:
+                self._connections.start()
+        return self._connections
+
+    def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
+        connections = self._connect(job)
         own = Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample)
 
         def exchange() -> Any:
@@ -486,8 +507,15 @@ class RoundProtocol:
 
     def _start_transfer(self, job: Job, work: Callable[[LongLink], Any]) -> _Transfer:
         connections = Connections(self._peers, self._workers, job, job.transfer, [job.sender, job.receiver])
+        connections.start()
         self._pair = connections
         return _Transfer(connections, self._workers.start(lambda: work(connections.open(self.meter))), self.client)
+
+    def _connect_early(self, job: Job) -> None:
+        """Connect the members of `job` while they train, unless another site is about to change them again."""
+        is_steady = not job.receiver and all(site in job.members for site in self._peers.list_fellows())
+        if is_steady and job.last and self._site in job.members:
+            self._connect(job)
 
     def _supervise_transfer(self, job: Job, transfer: _Transfer, timeout: float) -> None:
         """Ask to remove the newcomer from `job` if the `transfer` of the state has been stuck for `timeout` seconds."""
@@ -517,6 +545,7 @@ class RoundProtocol:
             transfer.connections.close()
         if transfer.has_result and self._site in job.ready and job.position == admitted.position:
             self.admission.hold(job)
+            self._connect_early(job)
             steps, tensors = transfer.future.result()
             return Received(job, steps, tensors, admitted.sender, self._system.now() - began)
         return None
