@@ -32,7 +32,7 @@ MODULES = {
     "simulate": ("simulation/runner", "simulation/sweep", "simulation/stage", "simulation/timing", "cli/simulate"),
     "compare": ("experiments/comparison/", "cli/compare"),
     "plan": ("planning/", "cli/plan"),
-    "spread": ("integrations/", "comm/membership/", "strategies/site"),
+    "spread": ("integrations/", "comm/membership/", "strategies/sync/elastic_group", "strategies/sync/shared_settings"),
     "load": ("data/",),
     "predict": ("cli/predict",),
     "evaluate": ("cli/evaluate",),
@@ -43,7 +43,7 @@ MODULES = {
 """The modules whose messages each entry point prints, by the start of their paths."""
 UNREACHED = {
     ("train", "timing_only"): "optim/",  # only on the meta device of a simulation
-    ("train", "strategies"): "strategies/parser",  # a list of strategies
+    ("train", "strategies"): "strategies/registry/parser",  # a list of strategies
     ("fit", "overwrite"): "training/run_directory",  # only with `can_overwrite`
     ("load", "augment"): "data/augmentation/",
     ("load", "batch_size"): "data/",  # the sharding and the loaders of training

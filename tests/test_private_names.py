@@ -104,6 +104,17 @@ def test_missing_name_disables_only_its_own_function(monkeypatch):
     assert torch_compat.tree_leaves({"a": [1, 2]}) == [1, 2]
 
 
+def test_native_warnings(capfd, monkeypatch):
+    monkeypatch.delenv("TORCH_CPP_LOG_LEVEL", raising=False)
+    server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    client = dist.TCPStore("127.0.0.1", server.port)
+    torch_compat.hide_native_warnings()
+    del server
+    with pytest.raises(RuntimeError):
+        client.check(["key"])
+    assert "frame #" not in capfd.readouterr().err
+
+
 def test_tensors():
     x, y = torch.tensor([3.0, 4.0]), torch.zeros(2)
     assert torch_compat.to_local(x) is x

@@ -3,8 +3,6 @@
 import json
 import platform
 import socket
-import subprocess
-import sys
 import threading
 from contextlib import ExitStack, closing
 
@@ -110,24 +108,6 @@ def test_sites_of_an_earlier_release_are_noticed_and_left_alone():
     with closing(StoreClient(Coordinator(store=shared), "a#1#0")) as client:
         wait_until(lambda: client.has_older_sites)
     assert older.get("log") == b"their events"
-
-
-@pytest.mark.processes
-def test_lost_coordinator_prints_no_native_stack_trace():
-    program = f"""
-import sys, time
-sys.path.insert(0, {site_threads.__file__.rpartition("site_threads")[0]!r})
-import site_threads
-from anabranch.comm.membership.store_client import Coordinator, StoreClient
-server = site_threads.Coordinator()
-client = StoreClient(Coordinator.find(server.address), "a#1#0")
-site_threads.wait_until(lambda: client.job and client.job.roster)
-server.stop()
-site_threads.wait_until(lambda: client.is_unreachable)
-client.close()
-"""
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert "frame #" not in result.stderr
 
 
 @pytest.fixture

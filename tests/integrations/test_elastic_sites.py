@@ -352,7 +352,8 @@ def test_site_that_ends_early_leaves_the_others_training(coordinator):
 
 
 @pytest.mark.parametrize("has_state", [False, True])
-def test_site_that_returns_after_the_end_does_not_train_another_model(has_state, coordinator):
+def test_site_that_returns_after_the_end_does_not_train_another_model(has_state, coordinator, monkeypatch):
+    monkeypatch.setattr(admission, "GRACE_TIMEOUTS", 0.05)
     states = []
     stayer = start(train, coordinator, 0)
     save = at_step(5, lambda replica: states.append(replica.state_dict()))
@@ -361,6 +362,17 @@ def test_site_that_returns_after_the_end_does_not_train_another_model(has_state,
     finish(stayer, start(train, coordinator, 2))
     with pytest.raises(CommunicationError, match="has finished at step 16 without this site"):
         train(coordinator, 1, state=states[0] if has_state else None)
+
+
+def test_site_that_was_lost_from_a_finished_job_takes_part_in_a_new_run_even_if_it_starts_first(coordinator):
+    stayer = start(train, coordinator, 0)
+    with pytest.raises(Crash):
+        train(coordinator, 1, before_step=at_step(6, crash))
+    finish(stayer, start(train, coordinator, 2))
+    with closing(StoreClient(store_client.Coordinator.find(coordinator.address))) as watcher:
+        first = start(train, coordinator, 1)
+        wait_until(lambda: any(each.status.get("waits") and each.is_live for each in watcher.heartbeats.values()))
+    assert list_contributors(finish(first, start(train, coordinator, 0))[0]) == ["01"] * 4
 
 
 def test_coordinator_of_a_finished_job_serves_its_sites_again_or_another_job(coordinator):

@@ -323,6 +323,13 @@ class SimulatedJob:
         for name in self.names:
             self._kill(name, seconds or self.rng.choice([self._draw_seconds(), self.rng.uniform(0, 5 * TIMEOUT)]))
 
+    def _return_empty_long_before_the_others(self):
+        first = self.rng.choice(self.names)
+        for name in self.names:
+            self._kill(name, 0.1 if name == first else 7 * TIMEOUT)
+        if self.disks.keys() & set(self.names) - {first}:
+            self.disks.pop(first, None)
+
     def _power_cut(self):
         self._kill_all()
         self._restart_coordinator()
@@ -415,6 +422,7 @@ FAULTS = {
     SimulatedJob._kill: 3,
     SimulatedJob._kill_all: 3,
     SimulatedJob._power_cut: 2,
+    SimulatedJob._return_empty_long_before_the_others: 1,
     SimulatedJob._freeze: 3,
     SimulatedJob._restart_coordinator: 3,
     SimulatedJob._freeze_coordinator: 2,

@@ -266,8 +266,8 @@ class _Fragment:
         delta = self._delta if self.is_pending else self._delta.zero_()  # a restart drops the update
         self._outer.step(delta.to(self._common.device))  # 11
         self._mix(alpha)  # 12
-        if self._task.sites:  # Mixing would keep a part of weights that have diverged.
-            self._task.sites.discard_bad_weights()
+        if self._task.sites:
+            self._task.sites.end_merge()
         self.is_pending = False
         self._register_state()
         self._offload()

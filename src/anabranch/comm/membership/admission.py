@@ -31,6 +31,7 @@ _SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordina
 _UNREACHABLE_TIMEOUTS = 6
 _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
+_CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 _LINK_REMEDY = (
@@ -168,6 +169,7 @@ class Admission:
             self.missing_round = 0
         if place == "member":
             self._held = job
+        if not waiting_for.startswith(_CONNECTION):
             self._timers.pop("unreachable", None)
         self._client.update_status(waits=self.is_outside and not is_ending and job.receiver != self._site)
         return place
@@ -191,6 +193,10 @@ class Admission:
         if finished := self._find_missed_end(job):
             if is_ending:
                 return "outside", ""
+            # An untrained site may as well belong to a new run, which any other of its sites would start.
+            is_untrained = self._position.round == 0 and not self._finished
+            if is_untrained and self._measure("finished", job.attempt) < GRACE_TIMEOUTS * self._client.timeout:
+                return "outside", "another site to start a new job, since the last has finished without this one"
             raise CommunicationError(
                 f"The job at {self._client.coordinator} has finished at step {finished:,} without this site. Take the "
                 "model from a site that finished it. To train again, restart the coordinator."
@@ -369,7 +375,7 @@ class Admission:
             raise CommunicationError(f"This site cannot join the job, because {link}. {_LINK_REMEDY}.")
         if seconds > 2 * timeout:
             self.warn("link", self._position, f"This site waits outside the job, because {link}. {_LINK_REMEDY}.")
-        return f"a connection to the site {get_name(unlinked[0])}"
+        return f"{_CONNECTION} {get_name(unlinked[0])}"
 
     def _back_off(self, job: Job) -> str:
         """Return a phrase for the pause that this site must make after repeated removals from `job`, or "" for none.

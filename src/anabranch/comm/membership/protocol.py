@@ -128,7 +128,7 @@ class _Transfer:
         now = self._client.clock
         if not self.future.done():
             return self.measure_stall() > timeout
-        if not isinstance(self.future.exception(), RuntimeError | UsageError):
+        if not isinstance(self.future.exception(), RuntimeError | UsageError | _Mismatches):
             self.future.result()
             return False
         if self._failed_at is None:
@@ -271,7 +271,8 @@ class RoundProtocol:
             if self._site not in job.arrivals and self.settings.site_rank == 0:
                 self._post(job, "arrive", site=self._site, arrival=proposal.arrival)
             arrived |= job.arrivals.keys()
-            if job.sender == self._site:  # Its admission has arrived after this site had stopped waiting for it.
+            # This site's admission of a newcomer may have arrived after it had stopped waiting for that.
+            if job.sender == self._site and self.settings.site_rank == 0:
                 self._post(job, "drop", sites={job.receiver: "its transfer failed"})
             if job.receiver:
                 since = self.client.clock
@@ -324,7 +325,7 @@ class RoundProtocol:
                 if not waiting or job.position != self.position:
                     break
                 self._post(job, "admit", site=waiting[0], sender=self._site, limit=self.settings.max_members)
-            if ended.is_set():
+            if ended.is_set() and job.sender != self._site:
                 break
         if transfer:
             transfer.connections.close()

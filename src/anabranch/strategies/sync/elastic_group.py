@@ -72,7 +72,7 @@ class ElasticGroup:
         self._has_new_round = False
         self._left_out = 0  # rounds in a row
         self._is_provisional = True  # until the site has loaded a state or has begun to train
-        self._expected_sample: tuple[Position, list[float]] | None = None
+        self._expected_sample: tuple[Position | None, list[float]] = (None, [])
 
     def attach(self, task: Any, roles: TensorRoles) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
@@ -126,8 +126,8 @@ class ElasticGroup:
         """If a round has just ended, note its common weights, and let waiting sites join."""
         has_new_round = self._has_new_round
         self._has_new_round = False
-        if has_new_round:
-            self._expected_sample = self.membership.protocol.position, self._sample_common()[0]
+        if has_new_round and self._expected_sample[0] != self.membership.protocol.position:
+            self._note_common()
         if has_new_round and self._phase == REGULAR and not is_last_step:
             self.membership.admit(self._export)
 
@@ -168,7 +168,7 @@ class ElasticGroup:
         squares = self.membership.sum_over_site(norm * norm, mean_square * len(x))
         norm, model_norm = (math.sqrt(square) if math.isfinite(square) else 0.0 for square in squares)
         arrival = Arrival(self._task.steps, self._phase, weight if math.isfinite(squares[0]) else 0, norm, model_norm)
-        position, expected = self._expected_sample or (None, sample)
+        position, expected = self._expected_sample
         has_changed = position == self.membership.protocol.position and expected != sample
         return self.membership.start_round(Proposal(arrival, len(x), sample, exchange, has_changed))
 
@@ -184,8 +184,9 @@ class ElasticGroup:
         self._has_new_round = True
         return result, weight
 
-    def discard_bad_weights(self) -> None:
-        """Replace the site's own weights with the common ones, if its update was left out of the last round."""
+    def end_merge(self) -> None:
+        """Note the common weights after a round's delayed outer step, and take them if this site's update was bad."""
+        self._note_common()
         if self.membership.is_left_out:
             self._task.objective.weights.copy_(self.get_common_weights())
 
@@ -264,6 +265,9 @@ class ElasticGroup:
         for name in self._roles.list_applied_updates(state.tensors):
             replicated.pop(name, None)
         return state.steps, replicated | {f"{_BUFFER}{n}": x for n, x in enumerate(self._get_buffers())}
+
+    def _note_common(self) -> None:
+        self._expected_sample = self.membership.protocol.position, self._sample_common()[0]
 
     def _sample_common(self) -> tuple[list[float], float]:
         fragments = self._roles.list_global_weights(self._task.registered)
