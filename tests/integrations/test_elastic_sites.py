@@ -290,7 +290,11 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
         hook = Hook(9, lambda _: (has_begun.set(), wait_until(lambda: watcher.job.position.round > 2)))
         new = start(fit, "new", coordinator.address, hook)
         has_begun.wait(scale_timeout(60))
-        pause = Hook(33, lambda _: wait_until(lambda: watcher.job.candidates or len(watcher.job.members) == 2))
+
+        def is_back():
+            return watcher.job.candidates or (len(watcher.job.members) == 2 and watcher.job.position.round >= 8)
+
+        pause = Hook(33, lambda _: wait_until(is_back))
         old = fit("old", coordinator.address, pause, resume=True)
     assert torch.equal(flatten(old.model), flatten(new.result(scale_timeout(100)).model))
     assert [path.name for path in (tmp_path / "new" / "kept").iterdir()] == ["round-2"]
