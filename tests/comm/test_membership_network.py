@@ -181,6 +181,6 @@ def test_connections_of_gloo_are_kept_alive_and_older_ones_are_left_alone(monkey
 
 
 @pytest.mark.skipif(platform.system() != "Linux", reason="The interface has another name.")
-def test_interface_that_gloo_is_told_to_use_decides_the_address(monkeypatch):
+def test_interface_that_is_set_for_gloo_decides_the_address(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     assert Network().find_address([], needs_route=True) == "127.0.0.1"

@@ -48,7 +48,7 @@ _DATA_REMEDIES = {
     "categories": "Give all sites the same categories, each in at least 5 training rows, or encode them as numbers",
     "scaling": f"Each site fits the scaling to its own rows. Scale the data beforehand, and pass {flag('scale')} none",
     "fill values": "Each site fills missing values with its own median. Fill them beforehand, alike at all sites",
-    "dates": "Each site scales dates to its own range. Convert them to numbers beforehand, or leave them out",
+    "dates": "Each site scales dates to its own range. Convert them to numbers beforehand",
     "target scaling": (
         "Built-in models scale the targets by each site's own rows. Use your own module, or give all sites the same "
         "table and name them 0/N, 1/N and so on"
@@ -203,11 +203,16 @@ class SiteRun:
 
     def _check_parts(self, members: Sequence[str]) -> None:
         """Warn once about each of the `members` whose name divides the data into another number of parts."""
-        own = parse_site_part(self._name)
+        own_part = parse_site_part(self._name)
         for name in members:
-            if own and name not in self._checked_names and (part := parse_site_part(name)) and part[1] != own[1]:
+            if (
+                own_part
+                and name not in self._checked_names
+                and (part := parse_site_part(name))
+                and part[1] != own_part[1]
+            ):
                 notice(
-                    f"This site reads one of {own[1]} parts of the data, but the site {name} reads one of {part[1]}, "
+                    f"This site reads one of {own_part[1]} parts of the data, but {name} reads one of {part[1]}, "
                     f"so their examples overlap. Give all sites the same N in {flag('site')} K/N."
                 )
         self._checked_names.update(members)

@@ -295,15 +295,15 @@ class Admission:
     def _join(self, job: Job, *, is_ending: bool) -> tuple[Place, str]:
         """Ask to enter or be admitted to `job`, which has members, or to replace it if this site's state is newer."""
         failed = {member: reason for member in job.members if (reason := self._peers.explain_failure(member))}
-        namesakes = [member for member in job.members if get_name(member) == get_name(self._site)]
+        same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         # An outsider may misjudge, so it leaves the members to each other as long as one of them is alive.
-        dropped = failed if len(failed) == len(job.members) else {n: failed[n] for n in namesakes if n in failed}
+        dropped = failed if len(failed) == len(job.members) else {n: failed[n] for n in same_name if n in failed}
         if dropped:
             self._client.post({"kind": "drop", "attempt": job.attempt, "sites": dropped})
             return "pending", ""
         if (conflict := self._find_conflict(job)) is not None:
-            is_name = job.settings_hash == self._settings.digest and bool(namesakes)
-            witnesses = [self._client.get_heartbeat(member) for member in (namesakes if is_name else job.members)]
+            is_name = job.settings_hash == self._settings.digest and bool(same_name)
+            witnesses = [self._client.get_heartbeat(member) for member in (same_name if is_name else job.members)]
             is_alive = [heartbeat.beats > 2 and not heartbeat.silence for heartbeat in witnesses]
             is_certain = all(is_alive) if job.is_fixed else any(is_alive)
             return self._refuse(job, conflict) if conflict and is_certain else ("pending", "")
@@ -328,7 +328,7 @@ class Admission:
         return "outside", "the end of the current round, at which this site is admitted"
 
     def _find_conflict(self, job: Job) -> str | None:
-        """Return why this site does not fit `job`, or None if it does. The reason is "" until it can be told."""
+        """Return why this site does not fit `job`, or None if it does. The reason is "" until it is known."""
         settings = self._settings
         if job.settings_hash != settings.digest:
             published = self._client.get_shared_settings(job.settings_hash)

@@ -398,9 +398,11 @@ class Membership:
         text = f"Site {self.name} has joined at step {received.steps:,}, with the state of {sender}."
         if self.max_over_site(self.protocol.admission.is_displaced_by(job)) == [1]:
             path = self.hooks.keep()
-            kept = f" It is kept in {path}." if path else ""
+            location = f" It is kept in {path}." if path else ""
             rounds = self.protocol.position.round
-            self._warn(f"The job has continued from another state than this site's of round {rounds:,}.{kept} {text}")
+            self._warn(
+                f"The job has continued from another state than this site's of round {rounds:,}.{location} {text}"
+            )
         elif self._has_entered and client.longest_pause > client.timeout:
             self._warn(
                 f"A round continued without this site, which was frozen or held Python's interpreter lock for "

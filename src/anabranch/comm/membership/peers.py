@@ -41,7 +41,7 @@ class Entry(NamedTuple):
 
 @dataclass
 class _Link:
-    """What this process knows of its way to the process of another site that listens at `address`.
+    """The state of the link from this process to the process of another site that listens at `address`.
 
     Attributes:
         answered_at: The time of the last answer to a ping.

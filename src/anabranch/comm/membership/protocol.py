@@ -438,11 +438,12 @@ class RoundProtocol:
         # Links that broke at the same time are not found at the same time, so doubtful ones count too.
         outsiders = [site for site in peers.list_fellows() if site not in job.members]
         misses = {site: peers.list_misses(site) for site in [*job.members, *outsiders]}
-        kept = choose_connected(job.members, outsiders, misses)
+        connected = choose_connected(job.members, outsiders, misses)
         reasons = dict[str, str]()
         for member in job.members:
             for other in job.members:
-                if member not in kept and other in kept and (other in misses[member] or member in misses[other]):
+                is_broken = other in misses[member] or member in misses[other]
+                if member not in connected and other in connected and is_broken:
                     reasons.setdefault(member, peers.describe_link(member, other))
         self._post(job, "drop", sites=reasons, is_link=True)
         return True
@@ -465,11 +466,11 @@ class RoundProtocol:
 
     def _start_exchange(self, job: Job, proposal: Proposal) -> _Transfer:
         connections = self._connect(job)
-        own = Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample)
+        own_header = Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample)
 
         def exchange() -> Any:
             link = connections.open(self.meter) if len(job.members) > 1 else None
-            headers = _gather_headers(link, own) if link else [own]
+            headers = _gather_headers(link, own_header) if link else [own_header]
             if mismatches := find_mismatches(headers):
                 raise _Mismatches(mismatches)
             weights = weigh_updates([header.arrival for header in headers], job.norm)

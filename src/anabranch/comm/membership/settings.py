@@ -72,14 +72,15 @@ class SiteSettings:
 
     def describe_difference(self, published: str) -> str:
         """Return how the shared settings differ from those that a job has `published`, and what to do about it."""
-        own = json.loads(self.published)
+        own_settings = json.loads(self.published)
         try:
             other = dict(json.loads(published))
         except (ValueError, TypeError, RecursionError):
             return "the job's settings cannot be read. Use the same version of Anabranch"
-        names = [name for name in other | own if other.get(name) != own.get(name)]
+        names = [name for name in other | own_settings if other.get(name) != own_settings.get(name)]
         parts = [
-            f"{name} is {own.get(name, 'unset')} here, but {other.get(name, 'unset')} in the job" for name in names
+            f"{name} is {own_settings.get(name, 'unset')} here, but {other.get(name, 'unset')} in the job"
+            for name in names
         ]
         more = f" ({len(parts) - _MAX_DESCRIBED} more differences)" if len(parts) > _MAX_DESCRIBED else ""
         general = "Give all sites the same model, strategy and options"

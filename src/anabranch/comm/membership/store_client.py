@@ -215,7 +215,7 @@ class StoreClient:
             self.status = self.status | entries
 
     def get_heartbeat(self, site: str) -> Heartbeat:
-        """Return the heartbeat by which this process judges the site with the ID `site`."""
+        """Return the heartbeat that this process reads for the site with the ID `site`."""
         return self.heartbeats.get(f"{site}#{self._rank}") or self.heartbeats.get(f"{site}#0") or Heartbeat()
 
     def is_silent(self, site: str) -> bool:

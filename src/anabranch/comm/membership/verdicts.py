@@ -31,7 +31,7 @@ class Arrival(NamedTuple):
 
 
 class Header(NamedTuple):
-    """What a process tells the other sites before they exchange updates, so that they can check each other.
+    """The message by which the sites check each other before they exchange updates.
 
     `length` is the number of elements in its update. `sample` has checksums of a part of the weights that all sites
     should share, and `has_changed` tells that the process has itself seen them change since the last round.
