@@ -100,7 +100,7 @@ def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path)
     strategy = "diloco --every 2 --outer-learning-rate 0.9 --outer-momentum"
     waiting = start(fit, f"{strategy} 0.25", site="first", **site)
     wait_until(
-        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log", "?", "?").partition(b"claim")[2]
+        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 2", "?", "?").partition(b"claim")[2]
     )
     with pytest.raises(UsageError, match=r"outer_momentum=0\.25, but this site has 0\.9 and 0\.5"):
         fit(f"{strategy} 0.5", site="stubborn", **site)
