@@ -313,6 +313,8 @@ class Peers:
                 self.client.wake()
             if link.answered_at == answered_at:
                 self._workers.closed.wait(self._interval)
+            else:  # A link that has just failed is the first sign that this machine's address has changed.
+                self._has_new_hints.set()
 
     def _ping(self, site: str, link: _Link, connection: socket.socket) -> None:
         """Ping `site` over `connection` until that ends, and record each answer in `link`."""
