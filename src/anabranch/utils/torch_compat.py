@@ -236,7 +236,8 @@ def is_compiler_wrapper(function: object) -> bool:
 
 def get_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module that `torch.compile` has wrapped in `module`, or None. The wrapper has no public way back."""
-    return module._modules.get("_orig_mod")
+    children = module._modules  # Those of a scripted module have no method `get`.
+    return children["_orig_mod"] if "_orig_mod" in children else None  # noqa: SIM401
 
 
 def is_compiled(module: nn.Module) -> bool:
