@@ -111,3 +111,25 @@ def test_time_left_ignores_a_wait_for_a_missing_site(monkeypatch):
     lines = re.findall(r"step (\d+)/100, .* (\d+) s left", stream.getvalue())
     assert int(lines[-1][0]) > 40
     assert all(int(step) + int(left) == 100 for step, left in lines)
+
+
+@pytest.mark.parametrize("kind", [PlainDisplay, BarDisplay])
+@pytest.mark.parametrize("length", [None, 64])
+def test_speed_ignores_waits_for_missing_sites(monkeypatch, kind, length):
+    now, stream = 0.0, io.StringIO()
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now))
+    display = kind(Console(file=stream, width=120, get_time=lambda: now))
+    display.tokens = length and SimpleNamespace(length=length, workers=1)
+    display.is_site = True
+    display.on_task_begin(TaskInfo("training", 2, 50))
+    now += 300  # until the other site has started
+    for index in range(50):
+        if index == 30:
+            display.exclude_wait()
+            now += 600
+        now += 1
+        display.on_step("training", Step(index, 0, 1.0, 12))
+    display.on_epoch(Epoch("training", 1, "loss", 1.0, 1.0, 600, 0.1, 0.0, steps=50))
+    display.close()
+    speeds = re.findall(r"([\d.]+)(?: [a-z]+)?/s", stream.getvalue())
+    assert set(map(float, speeds)) == {12 * (length or 1)}

@@ -93,6 +93,7 @@ class Display(Callback):
     split = "test"
     tokens: TokenRates | None = None
     is_site = False
+    _has_waited = False
 
     def _format_speeds(self, examples_per_second: float) -> tuple[str, str]:
         """Return a speed with the long and with the short form of its unit."""
@@ -107,7 +108,14 @@ class Display(Callback):
         """Print a status line."""
 
     def exclude_wait(self) -> None:
-        """Leave the current step, which waits for a missing site, out of the estimate of the time left."""
+        """Leave the current step, which waits for a missing site, out of the speed and the time left."""
+        self._has_waited = True
+
+    def _take_wait(self, skipped_steps: int) -> bool:
+        """Return whether the step that has just ended waited for other sites, or caught up with them."""
+        has_waited = self._has_waited or (self.is_site and skipped_steps > 0)
+        self._has_waited = False
+        return has_waited
 
     def activate(self) -> "Display":
         """Return the progress display to use when this rank replaces a failed rank 0."""
@@ -139,7 +147,8 @@ class StandbyDisplay(Display):
 class RateMeter:
     """A meter of training throughput in examples per second, summed over all ranks.
 
-    It measures from the time at which `task` began or resumed.
+    It measures from the time at which `task` began or resumed. A step that has waited for other sites counts with the
+    mean time of the other steps.
     """
 
     def __init__(self, task: TaskInfo) -> None:
@@ -147,11 +156,30 @@ class RateMeter:
         # A task that resumes mid-epoch processes only this fraction of its first epoch.
         self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)
         self._own_examples = 0
+        self._step_began = self._began
+        self._steps = 0
+        self._waits = 0
+        self._waited_seconds = 0.0
+
+    def end_step(self, *, has_waited: bool) -> None:
+        """Note the end of a step, and whether it has waited for other sites."""
+        now = time.monotonic()
+        self._steps += 1
+        if has_waited:
+            self._waits += 1
+            self._waited_seconds += now - self._step_began
+        self._step_began = now
+
+    def _measure_seconds(self) -> float:
+        seconds = time.monotonic() - self._began
+        if timed_steps := self._steps - self._waits:
+            seconds = (seconds - self._waited_seconds) * self._steps / timed_steps
+        return max(seconds, 1e-9)
 
     def update_step(self, step: Step, workers: int) -> float:
         """Count a step of this rank, and return the mean examples per second if all `workers` take the same steps."""
         self._own_examples += step.examples
-        return workers * self._own_examples / max(time.monotonic() - self._began, 1e-9)
+        return workers * self._own_examples / self._measure_seconds()
 
     def update(self, examples: int, *, whole: bool = False) -> float:
         """Count an epoch of `examples` examples, and return the mean examples per second so far.
@@ -160,7 +188,7 @@ class RateMeter:
         """
         self._examples += examples if whole else round(self._fraction * examples)
         self._fraction = 1.0
-        return self._examples / max(time.monotonic() - self._began, 1e-9)
+        return self._examples / self._measure_seconds()
 
 
 def _count_completed_steps(task: TaskInfo) -> int:
@@ -211,12 +239,12 @@ class PlainDisplay(Display):
         self._next_step, self._has_step_lines = self._next + self.pause, False
         self._has_waited = self.is_site  # Its first step waits until the other sites have started.
 
-    def exclude_wait(self) -> None:
-        self._has_waited = True
-
     def on_step(self, task: str, step: Step) -> None:
-        if self._has_waited or (self.is_site and step.index > self._steps):
-            self._first_step, self._began, self._has_waited = step.index + 1, time.monotonic(), False
+        has_waited = self._take_wait(step.index - self._steps)
+        self._rate.end_step(has_waited=has_waited)
+        if has_waited:
+            self._first_step = step.index + 1
+            self._began = time.monotonic()
             self._next = self._next_step = self._began + self.pause  # The new estimate needs some steps first.
         self._steps = step.index + 1
         if not (self.tokens and self.tokens.workers):
@@ -331,6 +359,7 @@ class BarDisplay(Display):
         self._progress.start()
         self._task, self._rate, self._score = task, RateMeter(task), ""
         self._last_step = _count_completed_steps(task) - 1
+        self._has_waited = self.is_site
         self._bar = self._progress.add_task(
             task.name,
             total=_count_all_steps(task),
@@ -341,7 +370,9 @@ class BarDisplay(Display):
         )
 
     def on_step(self, task: str, step: Step) -> None:
-        if self.is_site and step.index > self._last_step + 1:
+        skipped_steps = step.index - self._last_step - 1
+        self._rate.end_step(has_waited=self._take_wait(skipped_steps))
+        if self.is_site and skipped_steps > 0:
             self._progress.reset(self._bar, completed=step.index + 1)
         else:
             self._progress.advance(self._bar, max(1, step.index - self._last_step))
