@@ -82,6 +82,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
     for process in list_processes(b):
         os.kill(process, signal.SIGKILL)
     launcher.await_text("a", "Waiting for 1 more site besides a.")
+    launcher.await_text("a", "The job needs 2 sites (--min-sites")
     launcher.await_text("coordinator", "waits for 1 more to join")
     wait_until(lambda: folders["a"].find_newest_model())
     committed = folders["a"].read_membership()[-1]

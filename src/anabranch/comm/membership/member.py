@@ -30,7 +30,7 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
 from anabranch.errors import UsageError, flag
-from anabranch.utils.formatting import escape_unprintable, format_name_list
+from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
@@ -488,6 +488,9 @@ class Membership:
             missing = self.protocol.waiting_for or "the other sites"
             if level == 1:
                 self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
+                if self.protocol.client.status.get("missing"):
+                    least = format_count(self.settings.min_replicas, "site")
+                    self._report(f"The job needs {least} (--min-sites, or min_sites in Python).")
                 if saves:
                     self.hooks.save()
             else:
