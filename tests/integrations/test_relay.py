@@ -21,7 +21,7 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.comm.membership.heartbeats import HEARTBEAT_SECONDS
-from anabranch.comm.membership.relay import link, messages, port, server
+from anabranch.comm.membership.relay import client, link, messages, port, server
 from anabranch.comm.membership.relay.dialer import DialError, fetch_status, open_websocket
 from anabranch.comm.membership.relay.keys import SERVER_NAME
 from anabranch.comm.processes import JOIN_SECONDS
@@ -359,6 +359,24 @@ def test_sites_train_through_a_proxy_that_sees_no_secret(has_password, relay, pr
     assert not any(b"Bearer" in head or re.search(rb"[\w-]{43}", head) for head in proxy.requests)
     with pytest.raises(UsageError, match="certificate is not the one"):
         train_as(relay, replace(relay.keys.invite("a"), fingerprint=bytes(32)))
+
+
+# Each site connects three times, and the delay must exceed half a heartbeat timeout.
+def test_sites_train_through_a_proxy_that_is_slow_to_connect(relay, proxy, monkeypatch):
+    monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(2)))
+    proxy.delay = scale_timeout(1.7)
+    sites = [start(train, relay, site, steps=4) for site in range(2)]
+    get_weights(sites)
+    assert list_contributors(sites[0].result()) == ["01"]
+
+
+def test_try_to_connect_gets_more_time_after_one_has_run_out_of_it(relay, proxy, monkeypatch):
+    monkeypatch.setenv(HEARTBEAT_SECONDS, "1")
+    monkeypatch.setattr(client, "_RECONNECT_ROUND_TRIPS", 0)  # The first try then has one second.
+    proxy.delay = 1.2
+    with closing(client.RelayClient(relay.make_relay("a"), "a#1#0")) as site:
+        wait_until(lambda: site.job, 20)
+    assert len(proxy.requests) > 1
 
 
 def test_refusal_of_a_proxy_is_named_without_its_password(relay, proxy, monkeypatch):

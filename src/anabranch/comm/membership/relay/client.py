@@ -3,8 +3,8 @@
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from aiohttp import ClientWebSocketResponse, WSMsgType
@@ -24,6 +24,7 @@ _RETRY_SECONDS = 0.2
 _CLOSE_SECONDS = 1.0
 _RECONNECT_SECONDS = 1.0
 _RECONNECT_ROUND_TRIPS = 5  # for TCP, a proxy, TLS, the WebSocket and a heartbeat
+_MAX_DIAL_SECONDS = 20.0  # TCP repeats itself ever more rarely, so a longer try would notice a repaired link late.
 _MAX_QUEUED = 64
 _POLICY_VIOLATION = 1008
 
@@ -51,12 +52,26 @@ class RelayClient(JobClient):
         self._is_closing = asyncio.Event()
         self._conversation: asyncio.Task[Any] | None = None  # the one whose connection is in use
         self._tasks = set[asyncio.Task[Any]]()
+        self._last_dial_seconds = 0.0
         self._workers.start(self._run)
 
-    @property
-    def dial_seconds(self) -> float:
-        """The time after which a try to connect is given up, and repeated."""
-        return min(self.timeout / 2 + 0.5, 5.0) + _RECONNECT_ROUND_TRIPS * min(self.round_trip, 1)
+    @asynccontextmanager
+    async def connect(self, path: str, query: Mapping[str, str]) -> AsyncIterator[ClientWebSocketResponse]:
+        """Yield a WebSocket to `path` at the relay, or raise a `DialError`. Only the client's thread may call this.
+
+        A slow name server or proxy delays every try, and does not show in the round trip. So each try may take twice
+        as long as the previous one took.
+        """
+        least_seconds = self.timeout / 2 + 0.5 + _RECONNECT_ROUND_TRIPS * min(self.round_trip, 1)
+        limit = min(max(least_seconds, 2 * self._last_dial_seconds), _MAX_DIAL_SECONDS)
+        began = self.system.now()
+        try:
+            async with open_websocket(self.coordinator, path, query, limit) as connection:
+                self._last_dial_seconds = self.system.now() - began
+                yield connection
+        except DialError:
+            self._last_dial_seconds = self.system.now() - began
+            raise
 
     def post_together(self, event: Event, size: int) -> None:
         """Post `event` once all `size` processes of this site have passed it to this method. The relay counts them."""
@@ -119,9 +134,8 @@ class RelayClient(JobClient):
     async def _converse(self, pause: float) -> None:
         """Connect after a `pause`, and exchange messages until the connection ends."""
         await asyncio.sleep(pause)
-        query = {"process": self.process}
         try:
-            async with open_websocket(self.coordinator, messages.CONTROL_PATH, query, self.dial_seconds) as connection:
+            async with self.connect(messages.CONTROL_PATH, {"process": self.process}) as connection:
                 if self._conversation:
                     self._conversation.cancel()
                 self._conversation = asyncio.current_task()

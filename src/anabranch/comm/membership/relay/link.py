@@ -14,7 +14,7 @@ from anabranch.comm.membership.job import Job
 from anabranch.comm.membership.path import BaseConnections
 from anabranch.comm.membership.relay import messages
 from anabranch.comm.membership.relay.client import RelayClient
-from anabranch.comm.membership.relay.dialer import DialError, open_websocket
+from anabranch.comm.membership.relay.dialer import DialError
 from anabranch.comm.membership.relay.streams import Streams
 from anabranch.comm.torch.group import as_bytes
 
@@ -70,9 +70,7 @@ class RelayConnections(BaseConnections):
         try:
             while True:
                 try:
-                    async with open_websocket(
-                        client.coordinator, messages.LANE_PATH, query, client.dial_seconds
-                    ) as lane:
+                    async with client.connect(messages.LANE_PATH, query) as lane:
                         client.update_status(lane_problem="")
                         await self._read(lane)
                     return
