@@ -204,6 +204,7 @@ def test_job_is_watched_while_a_site_fails_and_no_file_or_log_holds_a_token(path
     reader = identify("reader", "--read-only")
     first, second = (launcher.start(f"site{n}", *command) for n, command in enumerate(commands))
     wait_until(lambda: has_figures(read_status()), 120)
+    assert read_status()["total_steps"] == 1_000_000
     second.kill()
     launcher.await_text("coordinator", "Site 1/2 was dropped in round")
     assert main(["status", address, *reader]) == 0

@@ -136,9 +136,12 @@ def test_status_of_a_bare_store_shows_the_round_and_a_site_that_has_gone(capsys)
 def test_status_fits_a_terminal_and_escapes_what_sites_send():
     sites = ["a-site-with-a-rather-long-name#1", "\x1b[2J#2"]
     job = Job(attempt="1", position=Position(1, 12345, 0), members=sites, dropped={"b#3": "it is\nlate " * 20})
-    figures = {"step": 1234567, "loss": 2.34567, "tokens_per_second": 1.5e6, "link_bytes_per_second": 1e8, "missing": 1}
+    figures = {"step": 1234567, "loss": 2.34567, "tokens_per_second": 1.5e6, "link_bytes_per_second": 1e8}
     heartbeats = {f"{site}#0": Heartbeat(figures | {"round_loss": [12345, 2.5]}) for site in sites}
+    heartbeats[f"{sites[1]}#0"].status["missing"] = 1
     lines = list(format_status(JobMonitor().observe(job, heartbeats)))
     assert max(map(len, lines)) <= 80
     assert all(line.isprintable() for line in lines)
-    assert "1,234,567 2.346 1,500,000 - 800 Mbit/s waits for 1 more to join" in " ".join(" ".join(lines).split())
+    text = " ".join(" ".join(lines).split())
+    assert "1,234,567 2.346 1,500,000 - 800 Mbit/s trains" in text
+    assert "1,234,567 2.346 0 - 800 Mbit/s waits for 1 more to join" in text

@@ -12,7 +12,7 @@ from relay_fuzzing import Wires, fuzz
 
 from anabranch.comm.membership.heartbeats import Heartbeat
 from anabranch.comm.membership.job import Commit, Job, Position, Setback, Transfer
-from anabranch.comm.membership.monitor import JobMonitor
+from anabranch.comm.membership.monitor import JobMonitor, format_title
 from anabranch.comm.membership.relay import pages
 from anabranch.comm.membership.relay.hub import Hub, Session
 from anabranch.comm.membership.relay.keys import KeyFolder
@@ -220,6 +220,23 @@ def test_member_that_a_restarted_relay_has_not_seen_is_not_reported_as_absent(hu
     assert (answer["absent"], list(answer["beats"])) == ([], ["a#1#0"])
 
 
+def test_member_has_departed_once_it_says_so_or_stays_away_after_its_connection_has_ended(hub):
+    sessions = [Session(process, lambda: None, lambda: None) for process in ("a#1#0", "b#2#0")]
+    hub.tick()
+    hub.heartbeats["a#1#0"].silence = 60
+    assert hub.list_departed() == []  # The relay may have been restarted.
+    for session in sessions:
+        hub.connect(session)
+        hub.receive(session, json.dumps({"type": "beat", "status": {"time": 1}}))
+    hub.heartbeats["a#1#0"].silence = 60
+    hub.disconnect(sessions[1])
+    assert hub.list_departed() == []  # One is frozen, and the other may be connecting again.
+    hub.heartbeats["b#2#0"].silence = 60
+    assert hub.list_departed() == ["b#2"]
+    hub.receive(sessions[0], json.dumps({"type": "bye"}))
+    assert hub.list_departed() == ["a#1", "b#2"]
+
+
 def test_site_cannot_inflate_the_job_or_resist_its_removal(hub):
     def claim(count):
         job = Job(members=["a#1"], awaited=["x" * 997] * count).to_json()
@@ -233,11 +250,19 @@ def test_site_cannot_inflate_the_job_or_resist_its_removal(hub):
 
 
 def test_site_that_takes_no_steps_has_no_speed():
-    def get_speed(now, silence=0):
-        heartbeat = Heartbeat({"time": now, "speed_expires": 70, "tokens_per_second": 9}, silence=silence)
-        return JobMonitor().observe(make_job(1), {"a#1#0": heartbeat})["sites"][0]["tokens_per_second"]
+    def get_speed(now, silence=0, departed=(), **status):
+        heartbeat = Heartbeat({"time": now, "speed_expires": 70, "tokens_per_second": 9, **status}, silence=silence)
+        return JobMonitor().observe(make_job(1), {"a#1#0": heartbeat}, departed)["sites"][0]["tokens_per_second"]
 
     assert [get_speed(69), get_speed(71), get_speed(69, 5)] == [9, 0, 0]
+    assert [get_speed(69, missing=0), get_speed(69, missing=1), get_speed(69, departed=["a#1"])] == [9, 0, 0]
+
+
+def test_title_has_the_step_of_the_leading_site_if_the_length_of_the_job_is_known():
+    heartbeats = {"a#1#0": Heartbeat({"step": 1190}), "b#2#0": Heartbeat({"step": 1204})}
+    assert format_title(JobMonitor().observe(make_job(12), heartbeats)) == "round 12, 2 sites"
+    heartbeats["a#1#0"].status["total_steps"] = 5000
+    assert format_title(JobMonitor().observe(make_job(12), heartbeats)) == "round 12, 2 sites, step 1,204 of 5,000"
 
 
 def make_job(number, members=("a#1", "b#2"), **fields):

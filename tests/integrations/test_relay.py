@@ -16,7 +16,7 @@ import pytest
 import torch
 from aiohttp import WSMsgType
 from http_proxy import Proxy
-from site_threads import Coordinator, RelayCoordinator, list_contributors, make_model, start, train, wait_until
+from site_threads import Coordinator, Crash, RelayCoordinator, list_contributors, make_model, start, train, wait_until
 from time_limits import scale_timeout
 
 import anabranch
@@ -336,6 +336,19 @@ def test_own_loop_reports_its_loss_and_speed(relay):
     get_weights(train_in_order(relay, 2, before_step=report))
     assert [(site["name"], site["loss"]) for site in seen[-1]["sites"]] == [("0", 2.0), ("1", 3.0)]
     assert {"round": 2, "loss": 2.5} in relay.server.status["losses"]
+
+
+def test_job_whose_last_site_has_exited_is_shown_as_stopped(relay):
+    def crash(replica):
+        if replica.steps == 9:
+            raise Crash
+
+    with pytest.raises(Crash):
+        train(relay, 0, min_replicas=1, before_step=crash)
+    wait_until(lambda: relay.server.status["state"] == "stopped", 20)
+    status = relay.server.status
+    assert (status["round"], status["members"]) == (2, 0)
+    assert [(site["state"], site["is_member"]) for site in status["sites"]] == [("has left or failed", False)]
 
 
 @pytest.fixture

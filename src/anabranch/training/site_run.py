@@ -139,6 +139,7 @@ class SiteRun:
             shares_outer = are_outer_settings_shared(strategy, self.replica.get_full_model(network))
             membership = undo.enter_context(closing(self._join(strategy, network, task, shares_outer=shares_outer)))
             journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
+            membership.protocol.client.update_status(total_steps=task.total_steps)
             batch = task.shard.batch_size
             sites = ElasticGroup(membership, partial(list_buffers, network), undo, len(task.shard), batch)
 

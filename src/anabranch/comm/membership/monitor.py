@@ -8,7 +8,7 @@ import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from anabranch.comm.membership.heartbeats import Heartbeat
@@ -42,14 +42,18 @@ class JobMonitor:
         self._losses = dict[int, dict[str, float]]()
         self._stride = 1
 
-    def observe(self, job: Job, heartbeats: Mapping[str, Heartbeat]) -> Status:
-        """Take note of the present `job` and of the `heartbeats` of all its processes, and return its status."""
+    def observe(self, job: Job, heartbeats: Mapping[str, Heartbeat], departed: Collection[str] = ()) -> Status:
+        """Take note of the present `job` and of the `heartbeats` of all its processes, and return its status.
+
+        `departed` has the IDs of the members that are known to have gone, although the job still lists them.
+        """
         self.follow(job)
+        members = [site for site in job.members if site not in departed]
         is_held_up = time.monotonic() - self._waits_since > _LONG_WAIT_SECONDS
         rows = [
             row
             for site in dict.fromkeys([*job.members, *job.roster])
-            if (row := _describe_site(job, site, heartbeats, is_held_up=is_held_up))
+            if (row := _describe_site(job, site, heartbeats, is_held_up=is_held_up, has_departed=site in departed))
         ]
         names = {row["name"] for row in rows}
         self._lost = [name for name in self._lost[-_MAX_LOST:] if name not in names and not job.is_finished]
@@ -65,11 +69,12 @@ class JobMonitor:
         return {
             "format": STATUS_FORMAT,
             "time": round(time.time(), 3),
-            "state": _describe_job(job),
+            "state": _describe_job(job, members),
             "round": job.position.round,
             "generation": job.position.generation,
             "step": job.last.step if job.last else None,
-            "members": len(job.members),
+            "total_steps": _find_total_steps(job, heartbeats),
+            "members": len(members),
             "sites": rows,
             "balanced_batches": suggest_batches(present),
             "losses": [
@@ -130,23 +135,31 @@ def _make_drop(name: str, reason: str, number: int | None) -> dict[str, Any]:
     return {"site": name, "round": number, "time": None if number is None else round(time.time(), 3), "reason": reason}
 
 
-def _describe_job(job: Job) -> str:
+def _find_total_steps(job: Job, heartbeats: Mapping[str, Heartbeat]) -> float | None:
+    """Return the step at which the job will end, or None if no member has reported it, as in a user's own loop."""
+    statuses = [heartbeats.get(f"{site}#0", Heartbeat()).status for site in job.members]
+    return max(filter(None, (_to_number(status.get("total_steps")) for status in statuses)), default=None)
+
+
+def _describe_job(job: Job, members: Collection[str]) -> str:
     if job.is_finished:
         return "finished"
-    if job.members:
+    if members:
         return "running"
     return "stopped" if job.attempt else "not started"
 
 
 def _describe_site(
-    job: Job, site: str, heartbeats: Mapping[str, Heartbeat], *, is_held_up: bool
+    job: Job, site: str, heartbeats: Mapping[str, Heartbeat], *, is_held_up: bool, has_departed: bool
 ) -> dict[str, Any] | None:
     """Return the row of `site`, or None for an outsider that does not wait. `is_held_up` tells that a round is slow."""
     of_site = [heartbeats.get(process, Heartbeat()) for process in list_processes(site)]
     status = of_site[0].status
     is_silent = max(heartbeat.silence for heartbeat in of_site) > _LONG_WAIT_SECONDS
     absent = job.list_absent()
-    if site in job.transfers and not is_silent:
+    if has_departed:
+        state = LOST
+    elif site in job.transfers and not is_silent:
         state = f"receives the state of {get_name(job.transfers[site].sender)}"
     elif site not in job.members:
         if is_silent or not status.get("waits"):
@@ -160,7 +173,7 @@ def _describe_site(
         state = f"waits for {format_name_list([*map(get_name, absent)])}" if absent else "exchanges"
     else:
         state = "trains"
-    return _make_row(get_name(site), state, of_site, is_member=site in job.members)
+    return _make_row(get_name(site), state, of_site, is_member=site in job.members and not has_departed)
 
 
 def _describe_outsider(job: Job, heartbeat: Heartbeat) -> str:
@@ -179,7 +192,8 @@ def _make_row(name: str, state: str, heartbeats: list[Heartbeat], *, is_member: 
     speeds = {key: _to_number(status.get(key)) for key in ("examples_per_second", "tokens_per_second")}
     # A site measures its speed only when it takes a step.
     has_expired = (_to_number(status.get("time")) or 0) > (_to_number(status.get("speed_expires")) or math.inf)
-    if has_expired or state == "silent":
+    is_idle = not is_member or state == "silent" or bool(status.get("missing"))
+    if has_expired or is_idle:
         speeds = {key: speed and 0.0 for key, speed in speeds.items()}
     return {
         "name": name,
@@ -197,12 +211,16 @@ def _to_number(value: object) -> float | None:
 
 
 def format_title(status: Status) -> str:
-    """Return the state of a job in a few words, such as "round 12, 2 sites"."""
+    """Return the state of a job in a few words, such as "round 12, 2 sites, step 120 of 200"."""
     if status["state"] == "not started":
         return "no job has started"
     if status["state"] == "finished" and status["step"] is not None:
         return f"finished at step {status['step']:,}"
-    return f"round {status['round']:,}, {format_count(status['members'], 'site')}"
+    title = f"round {status['round']:,}, {format_count(status['members'], 'site')}"
+    if total := status.get("total_steps"):
+        step = max(site["step"] or 0 for site in status["sites"])
+        title += f", step {step:,.0f} of {total:,.0f}"
+    return title
 
 
 def tabulate_sites(status: Status) -> list[list[str]]:

@@ -320,12 +320,17 @@ class Task:
         if self.sites:
             self.sites.end()
 
+    @property
+    def total_steps(self) -> int:
+        """Number of updates after which training ends at the latest, or 0 in a user's own loop."""
+        if self._by_steps:
+            return self._by_steps.steps
+        return self.stopping.limit * getattr(self.shard, "steps", 0) - self._step_offset
+
     def admit_sites(self) -> None:
         """Let waiting sites join. Call it where no update is half applied, soon after each round."""
         if self.sites:
-            by_epochs = self.stopping.limit * getattr(self.shard, "steps", 0) - self._step_offset
-            last = self._by_steps.steps if self._by_steps else by_epochs
-            self.sites.admit(is_last_step=self.steps == last)
+            self.sites.admit(is_last_step=self.steps == self.total_steps)
 
     def step(self, loss: float, batch: Batch) -> Step:
         """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.

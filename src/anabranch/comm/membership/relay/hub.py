@@ -165,6 +165,21 @@ class Hub:
         self._sites = {site: each for site, each in self._sites.items() if site in present}
         self.heartbeats = {process: each for process, each in self.heartbeats.items() if get_site(process) in present}
 
+    def list_departed(self) -> list[str]:
+        """Return the IDs of the members that have exited or lost their connection, and have not been dropped yet.
+
+        Only another site can drop them, so the last members of a job stay in it until a site returns.
+        """
+        return [site for site in self.job.members if self._has_departed(site)]
+
+    def _has_departed(self, site: str) -> bool:
+        if self._sites.get(site, _Site()).ending:
+            return True
+        process = f"{site}#0"
+        heartbeat = self.heartbeats.get(process, Heartbeat())
+        # A site that has not been here since a restart may be about to connect.
+        return heartbeat.beats > 0 and process not in self._sessions and heartbeat.silence > _ABSENT_SECONDS
+
     def _has_gone(self, site: str) -> bool:
         if (heartbeat := self.heartbeats.get(f"{site}#0")) is None or self._sites.get(site, _Site()).ending:
             return True

@@ -129,7 +129,8 @@ class RelayServer:
     def _make_status(self) -> Status:
         figures = {"connections": len(self._guests), "relayed_bytes": self._switch.relayed_bytes}
         relay = figures | {"refusals": dict(self._refusals)}
-        return self._monitor.observe(self._hub.job, self._hub.heartbeats) | {"relay": relay}
+        hub = self._hub
+        return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed()) | {"relay": relay}
 
     def _follow(self, job: Job) -> None:
         self._monitor.follow(job)
