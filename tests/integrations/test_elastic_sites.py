@@ -24,12 +24,14 @@ from torch import nn
 
 import anabranch
 from anabranch.comm.membership import admission, transfer
+from anabranch.comm.membership.member import Membership
 from anabranch.comm.membership.pace import describe_balance
 from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
+from anabranch.training import site_run
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory
 
@@ -300,6 +302,14 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
     options |= {"threads": 1, "dtype": "float64"}
     monkeypatch.setattr(resolution, "SITE_CHECKPOINT_SECONDS", 0.001)
     has_begun = threading.Event()
+    protocols = {}
+
+    def make_membership(*arguments):
+        membership = Membership(*arguments)
+        protocols[membership.name] = membership.protocol
+        return membership
+
+    monkeypatch.setattr(site_run, "Membership", make_membership)
 
     class Hook(anabranch.Callback):
         def __init__(self, step, action):
@@ -322,7 +332,9 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
         has_begun.wait(scale_timeout(60))
 
         def is_back():
-            return watcher.job.candidates or (len(watcher.job.members) == 2 and watcher.job.position.round >= 8)
+            # A site admits only one whose heartbeat it has seen change, and its last steps take less time than that.
+            job = protocols["old"].client.job
+            return protocols["old"].list_waiting(job) or (len(job.members) == 2 and job.position.round >= 8)
 
         pause = Hook(33, lambda _: wait_until(is_back))
         old = fit("old", coordinator, pause, resume=True)
@@ -467,6 +479,40 @@ def test_sites_resume_from_the_newest_state(strategy, saved_at, coordinator, mak
     rounds = [entry for replica in replicas for entry in replica.membership_log if entry["kind"] == "round"]
     assert min(entry["step"] for entry in rounds) >= newest
     assert saved_at != (10, 10) or torch.equal(replicas[0].weights, expected.weights)
+
+
+def test_site_that_loads_its_state_late_still_contributes_its_update_in_flight(
+    coordinator, make_coordinator, monkeypatch
+):
+    strategy = "streaming-diloco --compress none"
+    states = {}
+
+    def make_hook(site):
+        return at_step(10, lambda replica: states.update({site: replica.state_dict()}))
+
+    expected = finish(*(start(train, coordinator, n, strategy, before_step=make_hook(n)) for n in (0, 1)))[0]
+    enter, start_round = Membership.enter, Membership.start_round
+
+    def enter_until_dropped(self, export, *, is_provisional):
+        step = enter(self, export, is_provisional=is_provisional)
+        client = self.protocol.client
+        if self.name == "0" and is_provisional:
+            wait_until(lambda: client.job.position.round > 0)
+            while self.settings.site not in client.job.candidates:
+                step = enter(self, export, is_provisional=True)
+        return step
+
+    def start_round_late(self, proposal):
+        if self.name == "0" and proposal.arrival.step == 10:
+            time.sleep(0.7)  # The other site sees from the heartbeat that this one has loaded its state.
+        return start_round(self, proposal)
+
+    monkeypatch.setattr(Membership, "enter", enter_until_dropped)
+    monkeypatch.setattr(Membership, "start_round", start_round_late)
+    second = make_coordinator()
+    replicas = finish(*(start(train, second, n, strategy, state=states[n]) for n in (0, 1)))
+    assert set(list_contributors(replicas[1])) == {"01"}
+    assert torch.equal(replicas[0].weights, expected.weights)
 
 
 def test_site_that_ends_early_leaves_the_others_training(coordinator):

@@ -34,6 +34,7 @@ _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
 _CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
+_OTHER_STATE = "it holds another state"
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 
 
@@ -205,7 +206,7 @@ class Admission:
         if is_member and self._position.is_after(job.position):
             return self._claim(job)
         if is_member:
-            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": {self._site: "it holds another state"}})
+            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": {self._site: _OTHER_STATE}})
             return "pending", ""
         if job.members:
             return self._join(job, is_ending=is_ending)
@@ -315,7 +316,7 @@ class Admission:
             is_alive = [heartbeat.beats > 2 and not heartbeat.silence for heartbeat in witnesses]
             is_certain = all(is_alive) if job.is_fixed else any(is_alive)
             return self._refuse(job, conflict) if conflict and is_certain else ("pending", "")
-        is_current = self._position == job.position and (self._site in job.transfers or self._site not in job.dropped)
+        is_current = self.may_enter(job, self._site)
         is_newer = self._position.is_after(job.position)
         if is_ending and not (is_current or is_newer):
             return "outside", ""
@@ -432,6 +433,15 @@ class Admission:
             and not peers.explain_failure(site)
             and not any(site in peers.list_misses(each) or each in peers.list_misses(site) for each in job.members)
         ]
+
+    def may_enter(self, job: Job, site: str) -> bool:
+        """Return whether `site` holds the state of `job`, and so can take part in the current round.
+
+        A site that was dropped from this round must first receive the state. The exception is one that was dropped
+        only for its state, since it may have loaded the right one since.
+        """
+        is_barred = site not in job.transfers and job.dropped.get(site, _OTHER_STATE) != _OTHER_STATE
+        return self._get_position(site) == job.position and not is_barred
 
     def list_current(self, job: Job) -> list[str]:
         """Return the IDs of the members of `job` that say that they hold its state."""

@@ -471,9 +471,11 @@ class RoundProtocol:
         """Return whether `job` has the sites that it needs for a round, and report it if some are missing.
 
         Sites that wait to be admitted count too, since they join after the current round. They do not count while
-        another receives the state, because too few members would then train on for as long as that takes.
+        another receives the state, because too few members would then train on for as long as that takes. Nor does
+        one count that has loaded the job's state meanwhile, because it is about to enter with an update for this round.
         """
-        present = [*job.members, *self.list_waiting(job)]
+        waiting = [site for site in self.list_waiting(job) if not self.admission.may_enter(job, site)]
+        present = [*job.members, *waiting]
         counted = job.members if job.transfers else present
         missing = max(0, self.settings.min_replicas - len(counted))
         awaits_state = not missing and self.admission.awaits_newer_state(job, present)
