@@ -5,6 +5,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+# The first optimizer imports this module. If the default group exists by then, the module keeps it from being
+# destroyed, and one of its threads can abort the process at exit.
+import torch.distributed.nn
+
 import anabranch
 from anabranch.strategies.registry import catalogue
 
