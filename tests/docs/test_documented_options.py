@@ -228,7 +228,7 @@ def test_every_documented_option_is_accepted_by_its_command(
         "anabranch report --epochs 3",
         "mpirun -n 2 anabranch train --workers many",
         "anabranch compare --strategies 'allreduce,diloco --evry 4'",
-        "python benchmarks/federated.py --no-such-option",
+        "python benchmarks/small_tables.py --no-such-option",
     ],
 )
 def test_a_wrong_option_is_found(text: str) -> None:
