@@ -215,3 +215,23 @@ def test_python_files_mentioned_in_docs_exist() -> None:
     missing = {(page.name, name) for page, name in named if not any((place / name).exists() for place in roots)}
     assert len(named) > 20
     assert not missing, missing
+
+
+def test_benchmark_paths_in_docs_and_source_exist() -> None:
+    top = ROOT.parents[1]
+    patterns = (
+        "README.md",
+        "docs/**/*.md",
+        "examples/*.*",
+        "benchmarks/README.md",
+        "benchmarks/**/*.py",
+        "src/**/*.py",
+    )
+    named = {
+        (path.name, name)
+        for pattern in patterns
+        for path in top.glob(pattern)
+        for name in re.findall(r"(?<![\w-])benchmarks/[\w/.-]*\w", path.read_text(encoding="utf-8"))
+    }
+    assert len(named) > 50
+    assert not {(page, name) for page, name in named if not (top / name).exists()}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "allreduce.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "strategies" / "allreduce.py"
 
 pytestmark = pytest.mark.benchmark
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.benchmark
 def run(name: str, out: Path, *options: str) -> tuple[dict[str, Any], str]:
     """Run a benchmark, assert that it succeeds, and return its JSON report and stdout."""
     file = out / f"{name}.json"
-    command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), "--out", str(file), *options]
+    command = [sys.executable, str(ROOT / "benchmarks" / "strategies" / f"{name}.py"), "--out", str(file), *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     content: dict[str, Any] = json.loads(file.read_text())

@@ -17,9 +17,10 @@ CANDIDATES = [f"{name} {precision}" for name in ("GEMM", "Anabranch") for precis
 pytestmark = pytest.mark.benchmark
 
 
-def run(name: str, out: Path, *options: str) -> dict[str, Any]:
+def run(script: str, out: Path, *options: str) -> dict[str, Any]:
     """Run a benchmark with --short, check that it prints its table, and return its JSON report."""
-    command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), "--short", "--out", str(out), *options]
+    name = Path(script).name
+    command = [sys.executable, str(ROOT / "benchmarks" / f"{script}.py"), "--short", "--out", str(out), *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert (out / f"{name}.md").read_text().strip() in done.stdout
@@ -38,7 +39,7 @@ def check_speeds(rows: list[dict[str, Any]], rounds: int) -> None:
 
 
 def test_contrastive_divergence_benchmark_reports_speed_and_model_quality(tmp_path: Path) -> None:
-    content = run("cd_throughput", tmp_path, "--data", "digits", "--hidden", "50")
+    content = run("speed/cd_throughput", tmp_path, "--data", "digits", "--hidden", "50")
     assert (content["settings"]["visible"], content["settings"]["hidden"]) == (64, 50)
     check_speeds(content["contestants"], rounds=3)
     for row in content["contestants"][len(PRECISIONS) :]:
@@ -47,13 +48,13 @@ def test_contrastive_divergence_benchmark_reports_speed_and_model_quality(tmp_pa
 
 
 def test_contrastive_divergence_benchmark_accepts_random_data_with_any_feature_count(tmp_path: Path) -> None:
-    content = run("cd_throughput", tmp_path, "--data", "random", "--visible", "30", "--hidden", "20")
+    content = run("speed/cd_throughput", tmp_path, "--data", "random", "--visible", "30", "--hidden", "20")
     assert content["settings"]["examples"] == 1000
     check_speeds(content["contestants"], rounds=3)
 
 
 def test_estimators_benchmark_reports_speed_up_over_sklearn(tmp_path: Path) -> None:
-    content = run("estimators", tmp_path)
+    content = run("speed/estimators", tmp_path)
     rows = content["contestants"]
     kinds = [(row["name"].partition(" ")[0].strip(","), row["precision"]) for row in rows]
     assert kinds[:2] == [("scikit-learn", "float32"), ("scikit-learn", "float64")]
@@ -71,7 +72,7 @@ def test_benchmark_reports_a_missing_competitor_library_and_still_runs_the_other
     for peer in ("scikit-learn-1.9.1", "rbms-0.6.0"):
         pretend_to_install(tmp_path / f"{peer}-{version}")
     options = ["--data", "digits", "--hidden", "50", "--peers", "scikit-learn", "rbms"]
-    content = run("cd_throughput", tmp_path, *options, "--environments", str(tmp_path))
+    content = run("speed/cd_throughput", tmp_path, *options, "--environments", str(tmp_path))
     *built_in, installed, missing = content["contestants"]
     check_speeds(built_in, rounds=3)
     assert installed["name"] == "scikit-learn"
@@ -92,7 +93,7 @@ def pretend_to_install(environment: Path) -> None:
 
 def test_dbn_pretraining_benchmark_reports_each_layer_and_the_total(tmp_path: Path) -> None:
     options = ["--data", "digits", "--layers", "64-30-20", "--cores", "1x1", "2x1"]
-    content = run("dbn_pretrain", tmp_path, *options)
+    content = run("speed/dbn_pretrain", tmp_path, *options)
     rows = content["pretraining"]
     tasks = ["layer 1 (64-30)", "layer 2 (30-20)", "whole network"]
     assert [row["task"] for row in rows] == tasks * (len(rows) // len(tasks))
@@ -105,21 +106,26 @@ def test_dbn_pretraining_benchmark_reports_each_layer_and_the_total(tmp_path: Pa
 
 
 def test_public_tables_benchmark_scores_all_candidates_and_reuses_saved_results(tmp_path: Path) -> None:
-    diabetes, wine = run("public_tables", tmp_path)["tables"]
+    diabetes, wine = run("quality/public_tables", tmp_path)["tables"]
     for candidate in ("anabranch", "mlp", "boosting"):
         assert 0.1 < diabetes[candidate] < 0.7
         assert wine[candidate] > 0.85
-    assert run("public_tables", tmp_path)["tables"] == [diabetes, wine]  # A new run would take a different time.
+    assert run("quality/public_tables", tmp_path)["tables"] == [
+        diabetes,
+        wine,
+    ]  # A new run would take a different time.
 
 
 def test_relay_benchmark_reports_time_memory_and_rate() -> None:
-    done = subprocess.run([sys.executable, ROOT / "benchmarks" / "relay.py", "--quick"], capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, ROOT / "benchmarks" / "sites" / "relay.py", "--quick"], capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert all(text in done.stdout for text in ("relayed, ratio", "memory grew by", "Gbit per second"))
 
 
 def test_benchmark_of_unequal_sites_reports_the_rate_and_the_loss() -> None:
-    command = [sys.executable, ROOT / "benchmarks" / "unequal_sites.py", "--quick"]
+    command = [sys.executable, ROOT / "benchmarks" / "sites" / "unequal_sites.py", "--quick"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert all(text in done.stdout for text in ("of the sum of both", "excess loss"))

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "compare_ddp.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "speed" / "compare_ddp.py"
 NAMES = ["allreduce, MPI", "allreduce, Gloo", "DDP, Gloo", "DDP, Anabranch MPI backend", "no communication"]
 
 pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]

@@ -21,15 +21,15 @@ def run(name, *options):
 
 
 def test_fit_trains_with_generated_code():
-    assert re.fullmatch(r"\[[\d.e-]+, [\d.]+\]\n", run("tuned_step.py", "--only", "fit, compiled"))
+    assert re.fullmatch(r"\[[\d.e-]+, [\d.]+\]\n", run("speed/tuned_step.py", "--only", "fit, compiled"))
 
 
 def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(tmp_path):
     options = ["--quick", "--steps", "20", "--libraries", "DDP", "Anabranch", "--out", tmp_path]
-    output = run("time_to_loss.py", *options)
+    output = run("sites/time_to_loss.py", *options)
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if line.startswith("| ")][1:]
     assert [row[0].partition(",")[0] for row in rows] == ["one site", "one site", "DDP", "Anabranch"]
     assert (rows[0][2], rows[0][-1]) == ("20", "1.00")
     assert all(float(row[-1]) > 0 for row in rows)
     assert (tmp_path / "time_to_loss.png").stat().st_size
-    assert output.endswith(run("time_to_loss.py", *options))
+    assert output.endswith(run("sites/time_to_loss.py", *options))

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]
 def test_automatically_chosen_parallelism_plan_is_within_ten_percent_of_the_fastest(tmp_path: Path) -> None:
     command = [
         sys.executable,
-        str(ROOT / "benchmarks" / "model_parallel_auto.py"),
+        str(ROOT / "benchmarks" / "predictions" / "model_parallel_auto.py"),
         "--out",
         str(tmp_path),
         "--processes",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "parameter_server.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "strategies" / "parameter_server.py"
 OPERATIONS = [
     ("raw", "fetch"),
     ("raw", "push"),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "sharded.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "speed" / "sharded.py"
 
 pytestmark = pytest.mark.benchmark
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "transformer_overhead.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "speed" / "transformer_overhead.py"
 # Each candidate starts two new Pythons, because a forked one would share memory with its parent. All of them in one
 # test would come close to the time limit. The first of each group is the baseline of the others.
 LOCAL = "plain", "diloco", "streaming-diloco", "ddp"

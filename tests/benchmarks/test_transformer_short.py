@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "transformer.py"
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "strategies" / "transformer.py"
 
 pytestmark = [pytest.mark.benchmark, pytest.mark.usefixtures("warm_python")]
 

@@ -42,7 +42,7 @@ OTHER_OPTIONS = {
     "--shm-size",  # Docker
 }
 FLAG = re.compile(r"(?<![\w-])--[a-z][\w-]*")
-SCRIPT = re.compile(r"(?:benchmarks|compat|examples)/\w+\.py")
+SCRIPT = re.compile(r"(?:benchmarks(?:/\w+)?|compat|examples)/\w+\.py")
 STRATEGIES = {*CATALOGUE, *STRATEGY_ALIASES}
 QUOTED_STRATEGY = re.compile(rf"""["']((?:{"|".join(STRATEGIES)}) --[^"']*)["']""")
 CUSTOM = f"{__name__}:Custom"
@@ -228,7 +228,7 @@ def test_every_documented_option_is_accepted_by_its_command(
         "anabranch report --epochs 3",
         "mpirun -n 2 anabranch train --workers many",
         "anabranch compare --strategies 'allreduce,diloco --evry 4'",
-        "python benchmarks/small_tables.py --no-such-option",
+        "python benchmarks/quality/small_tables.py --no-such-option",
     ],
 )
 def test_a_wrong_option_is_found(text: str) -> None:
@@ -243,4 +243,4 @@ def test_options_are_found_in_prose_tables_code_blocks_and_examples() -> None:
     assert {(None, ("--input-shape", "3x224x224")), ("plan", ("--model", "7B"))} <= find("docs/planning.md")
     assert ("train", ("--strategy", "diloco")) in find("examples/plan_cluster.py")
     assert ("examples/finetune_distilgpt2.py", ("--strategy", "diloco")) in find("examples/README.md")
-    assert any(program == "benchmarks/compare_ddp.py" for program, _ in find("benchmarks/README.md"))
+    assert any(program == "benchmarks/speed/compare_ddp.py" for program, _ in find("benchmarks/README.md"))

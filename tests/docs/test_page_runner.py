@@ -25,7 +25,7 @@ def page(folder: Path, text: str) -> str:
         ("```sh\nanabranch simulate --cluster nowhere\n```\n", ":2: ", "Unknown cluster 'nowhere'"),
         ("```sh\npip install -c constraints.txt '.[nothing]'\n```\n", ":2: ", "has no extra nothing"),
         ("```sh\npip install unheard-of\n```\n", ":2: ", "constraints.txt has no unheard-of"),
-        ("```sh\npython benchmarks/estimators.py --fast\n```\n", ":2: ", "has no --fast"),
+        ("```sh\npython benchmarks/speed/estimators.py --fast\n```\n", ":2: ", "has no --fast"),
         ("```sh\n#!/bin/sh\nif true; then\n  unheard-of\nfi\n```\n", ":1: sh", "not found"),
         ("```sh\necho a | unheard-of\n```\n", ":1: sh", "not found"),
         ("```python\nx = 1\nassert x == 2\n```\n", ":1: Python", "AssertionError"),

@@ -1,4 +1,4 @@
-"""Kills and freezes at fixed points of the protocol. `benchmarks/site_faults.py` injects many more, at random."""
+"""Kills and freezes at fixed points of the protocol. `benchmarks/sites/site_faults.py` injects many more, at random."""
 
 import os
 import signal

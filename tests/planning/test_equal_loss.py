@@ -25,7 +25,7 @@ def make_plan(strategies, model="1B", **options):
 
 @pytest.fixture
 def script(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    monkeypatch.syspath_prepend(ROOT / "benchmarks" / "predictions")
     return importlib.import_module("published_plans")
 
 

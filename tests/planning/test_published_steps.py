@@ -2,7 +2,6 @@
 
 import csv
 import importlib
-import os
 from pathlib import Path
 from statistics import fmean, median
 from types import ModuleType
@@ -12,19 +11,17 @@ import pytest
 from anabranch.planning.rows import DENSE_ERROR
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
-PUBLISHED = Path(os.environ.get("ANABRANCH_DATA", "")) / "scaling" / "steps.csv"
-FSDP = BENCHMARKS / "published_fsdp" / "steps.csv"
+PUBLISHED = BENCHMARKS / "published" / "scaling" / "steps.csv"
+FSDP = BENCHMARKS / "published" / "fsdp" / "steps.csv"
 
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(BENCHMARKS)
+    monkeypatch.syspath_prepend(BENCHMARKS / "predictions")
     return importlib.import_module("published_scaling")
 
 
 def read(path: Path) -> list[dict[str, str]]:
-    if not path.exists():
-        pytest.skip("needs scaling/steps.csv in $ANABRANCH_DATA")
     return list(csv.DictReader(path.read_text().splitlines()))
 
 

@@ -19,7 +19,7 @@ RUN = {"max_steps": 3, "batch_size": 4, "optimizer": "sgd", "learning_rate": 0.1
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # torch's compiler imports it
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")  # and reads it
 def test_blocks_share_one_compilation_and_train_as_without_it(monkeypatch):
-    """Generating C++ would take a minute, so that is left to the test of `benchmarks/tuned_step.py`."""
+    """Generating C++ would take a minute, so that is left to the test of `benchmarks/speed/tuned_step.py`."""
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     torch.compiler.reset()
     counters.clear()

@@ -5,8 +5,8 @@ by the fraction
 
     0.625% (N / 1B)^-0.232 log2(M) (H / 30)^0.414 - 0.489%
 
-`benchmarks/published_plans.py --fit` derives these constants from Charles et al. 2025 (arXiv 2503.09799, Tables 4 and
-5) and Douillard et al. 2025 (arXiv 2501.18512, Table 6). Their learning rates and batches were tuned.
+`benchmarks/predictions/published_plans.py --fit` derives these constants from Charles et al. 2025 (arXiv 2503.09799,
+Tables 4 and 5) and Douillard et al. 2025 (arXiv 2501.18512, Table 6). Their learning rates and batches were tuned.
 
 Outside the range of those runs a plan predicts no loss. It then recommends a strategy only if that is faster by a
 margin, which is wider the less is known.
@@ -118,7 +118,7 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, s
         f"a mixing of {_MIXING}": getattr(strategy, "mixing", None) in (None, _MIXING),
         f"outer learning rates of {lowest_rate} to 1": lowest_rate <= strategy.outer_learning_rate <= 1,
         f"an outer Nesterov momentum of {PUBLISHED_MOMENTUM}": has_momentum,
-        # A test compares these figures with benchmarks/published_plans/loss.csv.
+        # A test compares these figures with benchmarks/published/plans/loss.csv.
         f"{periods} (published runs with periods of 500 to 1,000 lost up to 17%)": period <= PERIODS[-1],
     }
     limits = job_limits if all(hard_limits.values()) else hard_limits

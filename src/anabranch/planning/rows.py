@@ -16,7 +16,8 @@ from anabranch.strategies.registry.declaration import get_capabilities
 
 _UNLIMITED = 1e18  # bytes per second
 
-# The least and the greatest factor on a predicted time. `benchmarks/published_plans.py` counts the runs inside them.
+# The least and the greatest factor on a predicted time.
+# `benchmarks/predictions/published_plans.py` counts the runs inside them.
 DENSE_ERROR = 0.75, 1.6
 _UNUSUAL_ERROR = 0.55, 1.8  # with experts, frozen weights or a long context, or on CPUs
 _MEASURED_ERROR = 0.8, 1.25

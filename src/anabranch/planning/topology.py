@@ -14,7 +14,7 @@ from anabranch.simulation.cluster.rounds import get_internode_link
 from anabranch.utils.accelerators import get_accelerator
 
 RELAY_CAPACITY = 1.3e9 / 8
-"""The bytes per second that a coordinator passes on with one core, as `benchmarks/relay.py` measures them."""
+"""The bytes per second that a coordinator passes on with one core, as `benchmarks/sites/relay.py` measures them."""
 
 _LINK_NAMES = {"between_sites": "between sites", "between": "between nodes", "inside": "within a node"}
 

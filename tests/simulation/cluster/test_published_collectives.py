@@ -1,7 +1,6 @@
 """The collective model against published times, and the reading of their hardware columns."""
 
 import csv
-import os
 import runpy
 from pathlib import Path
 from statistics import median
@@ -10,19 +9,18 @@ from typing import Any
 import pytest
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
-PUBLISHED = Path(os.environ.get("ANABRANCH_DATA", "")) / "scaling" / "collectives.csv"
+PUBLISHED = BENCHMARKS / "published" / "scaling" / "collectives.csv"
+HELD_OUT = BENCHMARKS / "published" / "held_out_collectives.csv"
 ROW = {"nodes": "2", "ranks_per_node": "4", "bytes": "1e9", "network_gbit_per_node": "200"}
 
 
 @pytest.fixture(scope="module")
 def script() -> dict[str, Any]:
-    return runpy.run_path(str(BENCHMARKS / "published_hardware.py"))
+    return runpy.run_path(str(BENCHMARKS / "predictions" / "published_hardware.py"))
 
 
-@pytest.mark.parametrize("path", [PUBLISHED, BENCHMARKS / "held_out_collectives.csv"], ids=["fitted", "held-out"])
+@pytest.mark.parametrize("path", [PUBLISHED, HELD_OUT], ids=["fitted", "held-out"])
 def test_median_error_from_one_megabyte_is_at_most_a_fifth(script: dict[str, Any], path: Path) -> None:
-    if not path.exists():
-        pytest.skip("needs scaling/collectives.csv in $ANABRANCH_DATA")
     rows = [row for row in csv.DictReader(path.read_text().splitlines()) if float(row["bytes"]) >= 1e6]
     predictions = script["predict_collectives"]([{**row, "source": "", "group": "", "seconds": ""} for row in rows])
     assert median(abs(time / float(row["seconds"]) - 1) for row, time in zip(rows, predictions, strict=True)) <= 0.2
