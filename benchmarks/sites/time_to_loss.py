@@ -256,14 +256,14 @@ def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
         if math.isfinite(outcome.seconds):
             library = outcome.run.library
             seconds.setdefault(library if library == ALONE else f"two sites, {library}", outcome.seconds)
-    figure = Figure((6.4, 0.6 + 0.35 * len(seconds)), layout="constrained")
+    figure = Figure((6.4, 0.8 + 0.35 * len(seconds)), layout="constrained")
     axes = figure.subplots()
     bars = axes.barh(
         list(seconds), list(seconds.values()), color=["#0072b2" if OURS in x else "#9aa4ad" for x in seconds]
     )
     axes.bar_label(bars, fmt="%.0f s", padding=4)
-    axes.set_title(f"Time to a test loss of {target:.2f} (shorter is better)", loc="left", fontsize=11)
-    axes.set(xticks=[], xmargin=0.1)
+    axes.set_title(f"Estimated time to a test loss of {target:.2f} (shorter is better)", loc="left", fontsize=11)
+    axes.set(xticks=[], xlabel="simulated steps × measured seconds per step", xmargin=0.1)
     axes.invert_yaxis()
     axes.spines[["top", "right", "bottom"]].set_visible(False)
     figure.savefig(path)
