@@ -146,6 +146,14 @@ def test_recomputation_in_a_module_trades_memory_for_flops():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("build", [lambda: Recomputed(8, 2), lambda: nn.TransformerEncoderLayer(8, 2, 16, dropout=0)])
+def test_attention_inside_torchs_functions_costs_the_same_on_older_torch(build, monkeypatch):
+    expected = profile_model(build(), (20, 20, 8))
+    monkeypatch.delattr(torch.overrides, "redispatch_function", raising=False)
+    assert profile_model(build(), (20, 20, 8)) == expected
+
+
+@pytest.mark.slow
 def test_uncounted_operation_is_reported():
     with pytest.warns(Notice, match="trilinear in Bilinear are not counted"):
         assert profile_model(nn.Bilinear(4, 4, 2), (torch.ones(2, 4), torch.ones(2, 4))).notes

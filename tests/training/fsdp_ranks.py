@@ -8,9 +8,10 @@ import warnings
 from functools import partial
 from pathlib import Path
 
+import pytest
 import torch
 from torch import nn
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FSDPModule, fully_shard
 
 import anabranch
 from anabranch.errors import AnabranchError
@@ -42,6 +43,26 @@ class Awkward(nn.Module):
         if labels is None:
             return {"logits": logits}
         return {"loss": nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten()), "logits": logits}
+
+
+class Routed(nn.Module):
+    """Each example takes one of two layers, so the processes of a worker often use different ones."""
+
+    def __init__(self, outputs):
+        super().__init__()
+        self.first, self.second = nn.Linear(12, outputs), nn.Linear(12, outputs)
+
+    def forward(self, x):
+        return torch.stack([(self.first if row[0] > 0 else self.second)(row).tanh() for row in x.flatten(1)])
+
+
+class RoutedBlocks(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.blocks, self.head = nn.ModuleList(Routed(12) for _ in range(2)), Routed(2)
+
+    def forward(self, x):
+        return self.head(self.blocks[1](self.blocks[0](x)))
 
 
 def make_tokens(*, padded=False):
@@ -76,6 +97,7 @@ def make_grouped_adamw(module):
 def list_cases(folder):
     text, awkward = str(folder / "book.txt"), {"model": Awkward, "data": make_tokens(), "optimizer": "adamw"}
     language = {"data": text, "max_steps": 7, "strategy": "diloco --every 3"}
+    routed = {"model": RoutedBlocks, "data": make_vectors(), "batch_size": 4, "epochs": 1, "optimizer": "adamw"}
     outer_adam = DiLoCo(every=3, outer_optimizer=partial(torch.optim.Adam, lr=0.01))
     strategies = ["allreduce", "allreduce --overlap", "averaging --every 2", "diloco --every 3", "bmuf --every 2"]
     strategies += ["slowmo --every 2", "gossip", "post-local --every 2", "streaming-diloco --every 4 --compress none"]
@@ -90,6 +112,9 @@ def list_cases(folder):
         "an outer optimizer": awkward | {"strategy": outer_adam, "optimizer": None},
         "recomputation": awkward | {"recompute": True},
         "a layer in place": {"model": make_in_place, "data": make_vectors(), "recompute": True},
+        "routed layers": routed,
+        "routed layers on older torch": routed,
+        "recomputed routed layers on older torch": routed | {"recompute": True},
         "a function": {"model": "fsdp_ranks:make_wide", "data": make_vectors(), "epochs": 1, "batch_size": 20},
         "mlp": {"model": "mlp:64-9-10", "data": "digits", "batch_size": 250},
         "transformer": language | {"model": TRANSFORMER, "eval_every": 2, "recompute": True},
@@ -165,7 +190,10 @@ def main(folder, parts, selected):
     for name, options in (list_cases(folder) | list_errors(folder)).items():
         if name in selected:
             try:
-                results[name] = compare(options, parts, workers)
+                with pytest.MonkeyPatch.context() as patch:
+                    if name.endswith("on older torch"):
+                        patch.delattr(FSDPModule, "set_reduce_scatter_unused_params", raising=False)
+                    results[name] = compare(options, parts, workers)
             except AnabranchError as error:
                 results[name] = str(error)
             except Exception:

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_transformers"
 SCRIPT = Path(__file__).with_name("fsdp_ranks.py")
 CASES = list(list_cases(Path()))
 ON_THREE = ["allreduce", "padding and accumulation", "a batch of one", "clipping", "transformer", "llama"]
+ON_THREE += ["routed layers on older torch"]
 ERRORS = {
     "blocks in another order": "ran different blocks of the model",
     "scalar": "has a parameter without dimensions",

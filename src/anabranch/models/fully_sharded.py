@@ -29,6 +29,7 @@ from anabranch.utils.torch_compat import (
     share_buffers,
     share_children_and_parameters,
     to_local,
+    tree_leaves,
     tree_map_only,
 )
 
@@ -197,8 +198,11 @@ class FullyShardedNetwork(ShardedNetwork):
             sharded = fully_shard(unit, mesh=mesh)
             if mesh.device_type == "cpu":  # Gathering the next block early would take memory, but overlap nothing.
                 sharded.set_modules_to_backward_prefetch([sharded])
-        if include_unused := getattr(module, "set_reduce_scatter_unused_params", None):  # new in torch 2.13
-            include_unused(True)  # A process whose examples skip a layer must still send a gradient for it.
+        # A process whose examples skip a layer must still send a gradient for it. Before torch 2.13, FSDP leaves it
+        # out, and would then average the gradients of different layers with each other.
+        self._fills_gradients = not hasattr(FSDPModule, "set_reduce_scatter_unused_params")
+        if not self._fills_gradients:
+            cast(FSDPModule, module).set_reduce_scatter_unused_params(True)
         in_blocks = {id(p) for unit in units for p in unit.parameters()}
         has_own = any(id(p) not in in_blocks for p in module.parameters())
         return cast(list[FSDPModule], [*units, *([module] if has_own else [])])
@@ -212,7 +216,21 @@ class FullyShardedNetwork(ShardedNetwork):
                 gathered.register_hook(lambda _, index=index: self.used.add(index))
         self.call_order = zlib.crc32(number.to_bytes(4), self.call_order)
         # FSDP's backward hook is lost if the next layer changes a view in place.
-        return tree_map_only(Tensor, _copy_if_view, output) if isinstance(output, Tensor | tuple) else None
+        if isinstance(output, Tensor | tuple):
+            output = tree_map_only(Tensor, _copy_if_view, output)
+        if self._fills_gradients:
+            fill = partial(_fill_missing_gradients, [getattr(part, name) for part, name, _ in places])
+            for leaf in tree_leaves(output):
+                if isinstance(leaf, Tensor) and leaf.requires_grad:
+                    leaf.register_hook(fill)  # type: ignore[no-untyped-call]
+        return output
+
+
+def _fill_missing_gradients(gathered: list[Tensor], _output_gradient: Tensor) -> None:
+    """Give each of a unit's parameters a gradient of zeros as its backward pass begins, to which autograd adds."""
+    for parameter in gathered:
+        if parameter.grad is None:
+            parameter.grad = torch.zeros_like(parameter)
 
 
 def _copy_if_view(x: Tensor) -> Tensor:

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from anabranch.models.operation_counter import OperationCounter, count_attention_flops
+from anabranch.utils.torch_compat import call_without_override
 
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
 _CALLERS = (F.multi_head_attention_forward, torch.autograd.backward)  # Checkpointing repeats the forward pass.
@@ -35,9 +36,9 @@ class FusedKernels(TorchFunctionMode):
                 return _Attention.apply(self._counter, query, key, value, named.get("attn_mask"))  # type: ignore[no-untyped-call]
         elif func in _RECURRENT and len(args) == 9 and isinstance(args[3], bool) and args[0].is_meta:  # not packed
             return _run_recurrent(*args)
-        elif func in _CALLERS and hasattr(torch.overrides, "redispatch_function"):
+        elif func in _CALLERS:
             with self:  # A mode is off inside the functions that it handles, and these call attention.
-                return torch.overrides.redispatch_function(func, types, args, kwargs)  # type: ignore[no-untyped-call]
+                return call_without_override(func, types, args, kwargs)
         return func(*args, **kwargs)
 
 

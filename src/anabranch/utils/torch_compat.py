@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -91,6 +92,17 @@ def is_factory(function: Callable[..., Any]) -> bool:
     from torch.utils._device import _device_constructors
 
     return function in _device_constructors()
+
+
+def call_without_override(function: Any, types: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Run the body of one of torch's Python functions in a `TorchFunctionMode`, which then sees the calls inside it."""
+    if redispatch := getattr(torch.overrides, "redispatch_function", None):
+        return redispatch(function, types, args, kwargs)
+    # Older releases lack that function. Their functions begin by asking `has_torch_function`, which says no to a copy.
+    namespace = function.__globals__ | {"has_torch_function": lambda _: False}
+    copy = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, function.__closure__)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return copy(*args, **kwargs)
 
 
 def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
