@@ -3,8 +3,10 @@ import json
 import pickle
 
 import pytest
+import torch
+import yaml
 
-from anabranch.utils.overridable import OverridableKeyword, drop_overridden
+from anabranch.utils.overridable import OverridableKeyword, drop_overridden, register_with_yaml
 
 
 def receive(**keywords):
@@ -43,3 +45,16 @@ def test_dict_behaves_like_one_with_plain_keys(arguments):
 def test_other_keywords_cannot_be_repeated(arguments):
     with pytest.raises(TypeError, match="multiple values"):
         receive(workers=3, **arguments)
+
+
+def test_torch_loads_saved_keywords_as_plain_strings(arguments, tmp_path):
+    torch.save({"settings": dict(arguments)}, tmp_path / "best.pt")
+    loaded = torch.load(tmp_path / "best.pt", weights_only=True)["settings"]
+    assert loaded == arguments
+    assert set(map(type, loaded)) == {str}
+
+
+@pytest.mark.parametrize("dump", [yaml.safe_dump, yaml.dump])
+def test_yaml_writes_keywords_as_plain_strings(dump, arguments):
+    register_with_yaml()
+    assert dump(arguments) == "dtype: float64\nworkers: 2\n"

@@ -4,11 +4,15 @@
 read that key. Python rejects a repeated keyword before it calls the function, so only the key itself can serve both.
 """
 
+import codecs
 import dis
+import importlib
 import inspect
 from collections.abc import Mapping
 from types import FrameType
-from typing import Any
+from typing import Any, SupportsIndex
+
+_TORCH_SAVE_PROTOCOL = 2
 
 
 class OverridableKeyword(str):
@@ -30,6 +34,25 @@ class OverridableKeyword(str):
             return False
         # The call itself would let the later of the two replace the earlier.
         return not (instruction == "CALL_FUNCTION_EX" and hasattr(self, "_was_repeated"))
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Let `torch.save` store a plain string. Copies, and pickles with Python's default protocol, keep the class."""
+        if int(protocol) > _TORCH_SAVE_PROTOCOL:
+            return super().__reduce_ex__(protocol)
+        # `torch.load` refuses to call `str`. Among the functions that it allows, only this one can return a string.
+        return codecs.encode, (codecs.encode(str(self), "rot13"), "rot13")
+
+
+def register_with_yaml() -> None:
+    """Make PyYAML write an `OverridableKeyword` as a plain string, if it is installed. It looks up exact types."""
+    try:
+        yaml = importlib.import_module("yaml")
+    except ImportError:
+        return
+    for kind in (yaml.representer.SafeRepresenter, yaml.representer.Representer, yaml.SafeDumper, yaml.Dumper):
+        # A class that inherits its table must continue to, or it would miss what other libraries add later.
+        if "yaml_representers" in vars(kind):
+            kind.add_representer(OverridableKeyword, lambda dumper, keyword: dumper.represent_str(str(keyword)))
 
 
 def _get_instruction(frame: FrameType | None) -> str:

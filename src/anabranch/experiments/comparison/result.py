@@ -19,7 +19,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
 from anabranch.utils.option_names import to_stored_name
-from anabranch.utils.overridable import OverridableKeyword
+from anabranch.utils.overridable import OverridableKeyword, register_with_yaml
 
 
 @dataclass(frozen=True)
@@ -99,6 +99,7 @@ class Comparison:
         name = self.ranking[0].strategy if strategy is None else strategy
         if name not in self.arguments:
             raise unknown_name("strategy", name, self.arguments)
+        register_with_yaml()
         return {
             OverridableKeyword(key) if _may_be_repeated(key, value) else key: value
             for key, value in self.arguments[name].items()
