@@ -122,7 +122,7 @@ class Density:
         v = self._read_inputs(rows)
         possible = is_valid_one_hot(self._rbm.groups, v) & self._keeps_constants(v)
         beyond = ((v - 0.5).abs() > _BINARY_REACH)[:, ~self._rbm.continuous].any(1)
-        if self._rbm.units == "mixed":  # Its binary units stand for columns that hold only 0 and 1.
+        if self._rbm.units == "mixed":  # Its binary units stand for columns that hold only two values.
             possible &= ~beyond
         elif count := int(beyond.sum()):
             notice(

@@ -49,6 +49,7 @@ class Behavior:
         adopted_day_order: Find the order of day and month in a separate test table, if the training table has none.
         allreduce_in_short_runs: Replace the default strategy if it would synchronize only at the end of the run.
         suited_outer_settings: Choose the outer settings of a language model's DiLoCo for the length of the run.
+        binary_two_values: For an RBM or a DBN, map a column or an array with only two values to 0 and 1.
     """
 
     line_by_line_tables: bool = False
@@ -73,6 +74,7 @@ class Behavior:
     adopted_day_order: bool = True
     allreduce_in_short_runs: bool = True
     suited_outer_settings: bool = True
+    binary_two_values: bool = True
 
 
 CURRENT = Behavior()

@@ -15,7 +15,7 @@ from anabranch.data.labels import check_classes, check_plausible_classes, descri
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
-from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, keep_ids
+from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
 from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
@@ -168,8 +168,10 @@ def assemble(
     if typed:
         division = _encode_typed(_pool_table(division, parts, config, pool), parts, config, scale)
         scaling = affine(1.0, description=describe_scaling(division.encoding, _get_table_scale(scale, config)))
+    elif pool:
+        division, scaling = pool(division, scale)
     else:
-        division, scaling = pool(division, scale) if pool else (division, fit(scale, division.fitted, division.kind))
+        scaling = _fit_scaling(division, scale, config)
     if ids:
         scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if config.binarise:
@@ -221,6 +223,24 @@ def _choose_scale(config: DataConfig, ids: IdType | None) -> Scale:
         notice(f"Binarization requires values in [0, 1]. Using minmax scaling instead of {scale}.")
         return "minmax"
     return "none" if ids else scale
+
+
+def _wants_binary_inputs(config: DataConfig) -> bool:
+    """Return whether data with two values become 0 and 1. They do not if the user has asked for Gaussian units."""
+    if not (config.generative and config.behavior.binary_two_values):
+        return False
+    return config.mixed_units or config.scale in ("auto", "minmax")
+
+
+def _fit_scaling(division: DataSplits, scale: Scale, config: DataConfig) -> Scaling:
+    """Fit the scaling of data without column types."""
+    train = division.fitted
+    if scale == "auto" and _wants_binary_inputs(config) and not isinstance(train, LazyExamples):
+        # A program that chooses the units itself gets its floats unchanged, as for any other model.
+        keeps_floats = division.kind == "given" and train.features.is_floating_point() and not config.mixed_units
+        if not keeps_floats and (scaling := fit_two_values(train)):
+            return scaling
+    return fit(scale, train, division.kind)
 
 
 def _get_table_scale(scale: Scale, config: DataConfig) -> Scale:
@@ -352,6 +372,7 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
         integers_as_categories=config.categorical,
         generative=config.generative,
         checked=config.behavior.checked_tables,
+        binary_two_values=scale != "none" and _wants_binary_inputs(config),
     )
     raw, is_supervised = pooled or division.train, division.train.labels is not None and not config.generative
 

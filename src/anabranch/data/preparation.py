@@ -9,6 +9,7 @@ Format 6 adds how a language model's text was read. Only runs that convert their
 Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids write it.
 Format 8 adds a column's `notation`, the day of the month, and the correction of a logarithmic target.
 Format 9 adds the fingerprint of the unlabeled rows on which a DBN is pretrained.
+Format 10 adds the mark of a column whose two values become 0 and 1.
 """
 
 import json
@@ -28,7 +29,8 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT = 9
+FORMAT = 10
+_UNLABELED_FORMAT = 9
 _PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, _TEXT_FORMAT, _TOKEN_FORMAT, _NOTATION_FORMAT = range(2, 9)
 
 
@@ -224,8 +226,11 @@ class DataRecord:
     @property
     def _format(self) -> int:
         """The oldest `data.json` format version that can represent this dataset's preprocessing."""
-        if self.sketch.unlabeled:
+        encoding = self.preparation.encoding if self.preparation else ()
+        if any(column.number and column.number.two_values for column in encoding):
             return FORMAT
+        if self.sketch.unlabeled:
+            return _UNLABELED_FORMAT
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
         if preparation.text:

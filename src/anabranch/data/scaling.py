@@ -156,6 +156,24 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
     return _RULES[rule](train, kind)
 
 
+def fit_two_values(train: Examples) -> Scaling | None:
+    """Return the scaling that maps the only two values of `train` to 0 and 1.
+
+    Return None if it has more or fewer values, or if they are 0 and 1 already.
+    """
+    values: set[float] = set()
+    for x in iter_feature_chunks(train):
+        low, high = x.amin(), x.amax()
+        values |= {float(low), float(high)}
+        if len(values) > 2 or ((x != low) & (x != high)).any():
+            return None
+    if len(values) < 2 or values == {0, 1}:
+        return None
+    first, second = sorted(values)
+    scale = 1 / (second - first)
+    return affine(scale, -first * scale, (first, second), f"values {first:.4g} and {second:.4g} scaled to 0 and 1")
+
+
 def affine(
     scale: float, shift: float = 0.0, span: tuple[float, float] | None = None, description: str = "values not scaled"
 ) -> Scaling:

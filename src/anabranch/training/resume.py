@@ -186,8 +186,7 @@ def check_same_settings(
         "model": _is_same_model,
         "tokenizer": lambda old, new: old == new or (new is not None and old == resolve_tokenizer_name(new)),
         "optimizer": lambda old, new: old == new or all(isinstance(each, ReplacedOptimizer) for each in (old, new)),
-        # The run was started with the default of its release, which called it 2.
-        "rules": lambda old, new: old == new or (old in (3, 4, 5, 6) and new == CURRENT_RULES) or (old, new) == (3, 4),
+        "rules": _is_same_rules,
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (
@@ -217,6 +216,12 @@ def _is_same_data(stored: Any, requested: Any) -> bool:
 def _is_same_model(stored: Any, requested: Any) -> bool:
     # The user may repeat a plain "dbn", although the run has stored the name with its layer sizes.
     return stored == requested or ModelDescription.parse(requested).matches(ModelDescription.parse(stored))
+
+
+def _is_same_rules(stored: Any, requested: Any) -> bool:
+    # A run that was started with the default of an earlier release may be resumed with the default of a later one.
+    is_later_default = requested in (7, CURRENT_RULES) and 3 <= stored < requested
+    return stored == requested or is_later_default or (stored, requested) == (3, 4)
 
 
 def _is_same_or_auto(stored: Any, requested: Any) -> bool:

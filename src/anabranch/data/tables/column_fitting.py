@@ -51,6 +51,7 @@ class FitOptions:
         generative: Whether the model describes the table itself, so that rare categories matter.
         checked: `Behavior.checked_tables`. The scaling "standard" then does not clip.
         compress: Whether far tails may be compressed.
+        binary_two_values: Whether a numeric column with only two values becomes 0 and 1, under any `scale`.
     """
 
     scale: Scale
@@ -59,6 +60,7 @@ class FitOptions:
     generative: bool = False
     checked: bool = False
     compress: bool = True
+    binary_two_values: bool = False
 
 
 def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[str], options: FitOptions) -> Encoding:
@@ -175,12 +177,19 @@ def _fit_number(name: str, stored: Array, options: FitOptions, steps: Sequence[f
     number, fill = NumberScale(float(present.min()), float(present.max()), step=step), float(np.median(present))
     if _stays_binary(number, options):
         fill = float(round(fill))
+    elif options.binary_two_values and _has_two_values(present, number):
+        number = replace(number, center=number.low, spread=number.high - number.low, two_values=True)
+        fill = number.high if fill == number.high else number.low  # The median of a tie lies between them.
     elif options.scale != "none":
         if options.scale in ("auto", "robust") and options.compress:
             number = _fit_tails(number, present[:: 1 + len(present) // _MAX_TAIL_SAMPLE])
         low, high = _compress_range(number)
         number = replace(number, center=low, spread=(high - low) or 1.0)
     return Column(name, fill=fill, indicator=bool(missing.any()), number=number, missing=float(missing.mean()))
+
+
+def _has_two_values(values: Array, number: NumberScale) -> bool:
+    return number.low < number.high and bool(((values == number.low) | (values == number.high)).all())
 
 
 def _stays_binary(number: NumberScale, options: FitOptions) -> bool:
@@ -246,7 +255,8 @@ def _fit_date(name: str, seconds: Array, options: FitOptions) -> Column:
     """Fit a trend, and the cycles that the dates both cover and resolve."""
     unit_interval = options.scale not in ("standard", "robust")
     # Seconds since 1970 are no usable input, so the trend is scaled under every option.
-    column = _fit_number(name, seconds, replace(options, scale="auto"), steps=(DAY, 3600.0, 60.0, 1.0))
+    trend_options = replace(options, scale="auto", binary_two_values=False)
+    column = _fit_number(name, seconds, trend_options, steps=(DAY, 3600.0, 60.0, 1.0))
     times = np.unique(seconds[~np.isnan(seconds)])
     if len(times) < 2:
         return replace(column, date=Calendar())

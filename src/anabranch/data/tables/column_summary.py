@@ -39,7 +39,7 @@ def describe_scaling(encoding: Encoding, scale: Scale) -> str:
     values = f"{kind}values {min(number.low for number in numbers):.4g} to {max(number.high for number in numbers):.4g}"
     if all((number.center, number.spread) == (0, 1) for number in numbers):
         return f"{values}, not scaled"
-    if scale in ("auto", "minmax"):
+    if scale in ("auto", "minmax") or all(number.is_binary for number in numbers):
         return f"{values} scaled to [0, 1] per column"
     return f"{values} scaled to mean 0 and variance 1 per {'column' if kind else 'feature'}"
 

@@ -33,6 +33,7 @@ class NumberScale:
         softness: Distance beyond a knot at which the slope has fallen to one half.
         step: Number of which all training values are multiples, such as 1 for integers. 0 if there is none.
         clip: Whether values are clipped to `limits`.
+        two_values: Whether `low` and `high` are the only training values, and become 0 and 1 for a binary unit.
     """
 
     low: float
@@ -43,6 +44,7 @@ class NumberScale:
     softness: float = 1.0
     step: float = 0.0
     clip: bool = True
+    two_values: bool = False
 
     @property
     def limits(self) -> tuple[float, float]:
@@ -52,7 +54,9 @@ class NumberScale:
 
     @property
     def is_binary(self) -> bool:
-        """Whether the training values are all 0 or 1, and stay so."""
+        """Whether the training values are all 0 or 1 after the scaling."""
+        if self.two_values:
+            return True
         return self.step == 1 and self.low >= 0 and self.high <= 1 and (self.center, self.spread) == (0, 1)
 
 
@@ -176,6 +180,8 @@ class Column:
         content = asdict(self)
         if self.date and not self.date.monthly:
             del content["date"]["monthly"]
+        if self.number and not self.number.two_values:
+            del content["number"]["two_values"]
         return {name: value for name, value in content.items() if name in always or value not in (None, ())}
 
     @classmethod

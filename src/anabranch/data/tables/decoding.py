@@ -83,6 +83,8 @@ def _align_with_cycles(trend: Array, cycles: Array, date: Calendar) -> Array:
 
 
 def _snap(values: Array, number: NumberScale, *, within_range: bool) -> Array:
+    if number.two_values:
+        return np.where(values > (number.low + number.high) / 2, number.high, number.low)
     if number.step:
         values = (values / number.step).round() * number.step + 0.0  # Adding 0 turns -0 into 0.
     return values.clip(number.low, number.high) if within_range else values

@@ -404,7 +404,7 @@ class RunOptions:
     At the end, compare the speed with the processor's peak, even for a single worker, and give each layer's traffic."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    7 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
+    8 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
 
     def __post_init__(self) -> None:
         if self.rules == 2:  # A run stores the version itself, which later releases need not guess.
