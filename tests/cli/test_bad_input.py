@@ -3,6 +3,7 @@
 import errno
 import gzip
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -552,22 +553,27 @@ def test_resume_rejects_unsupported_checkpoint_format(run: Path, capsys: Capture
     assert_contains(error_message_of(capsys, 1, "train", "--resume", str(run)), "has format 6 * formats 1 to 5")
 
 
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        (cut_in_half, "bytes too short"),
-        (flip_a_byte, "its content differs"),
-        (Path.unlink, "No such file or directory"),
-    ],
-)
-def test_resume_rejects_modified_step_log(
-    change: Callable[[Path], object], reason: str, run: Path, capsys: Captured
-) -> None:
-    change(run / "steps.jsonl")
+def test_resume_rejects_modified_step_log(run: Path, capsys: Captured) -> None:
+    flip_a_byte(run / "steps.jsonl")
     message = error_message_of(capsys, 1, "train", "--resume", str(run))
     assert message.startswith(f"{run}/steps.jsonl has changed since the checkpoint was written (")
-    assert reason in message
+    assert "its content differs" in message
     assert "Restore the file" in message
+
+
+@pytest.mark.parametrize("shorten", [cut_in_half, Path.unlink])
+def test_resume_with_a_short_or_missing_step_log_gives_the_same_model(
+    shorten: Callable[[Path], object], run: Path, tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    intact = Path(shutil.copytree(run, tmp_path / "intact"))
+    assert resume(intact) == 0
+    shorten(run / "steps.jsonl")
+    capsys.readouterr()
+    monkeypatch.delenv("ANABRANCH_PAGES", raising=False)
+    assert resume(run) == 0
+    assert "curves have a gap" in " ".join(capsys.readouterr().err.split())
+    assert RunDirectory(run).read_model() == RunDirectory(intact).read_model()
+    assert main(["report", str(run)]) == 0
 
 
 def test_corrupt_summary_file_must_be_deleted_before_resuming(tmp_path: Path, data: str, capsys: Captured) -> None:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from anabranch.training.config.schema import Config
 
 _RESTORE = "Restore it from a backup, or delete it to continue without its contents."
+GAP_PREFIX = '{"kind": "gap"'
 _STEP_PREFIX = '{"kind": "step"'
 _CHECKPOINT_PART = r"(state\.json|(model|rank-\d+)\.safetensors|rank-\d+\.json)"
 _CHECKPOINT_FILE = (
@@ -546,7 +547,7 @@ def read_record(path: Path, *, steps: bool = False) -> Iterator[dict[str, Any]]:
 
     Step entries are far more numerous than the epoch and traffic entries.
 
-    A half-written last line is skipped, and a missing file has no lines.
+    A half-written last line and the marks of gaps are skipped, and a missing file has no lines.
     """
     if not path.is_file():
         return
@@ -554,6 +555,8 @@ def read_record(path: Path, *, steps: bool = False) -> Iterator[dict[str, Any]]:
         for text in lines:
             if not text.endswith("\n"):
                 return
+            if text.startswith(GAP_PREFIX):
+                continue
             if steps or not text.startswith(_STEP_PREFIX):
                 try:
                     line = json.loads(text)

@@ -9,6 +9,9 @@ A "traffic" line ends an asynchronous task. An epoch line may also have
 "virtual_clock" (seconds on a simulated cluster), "test_error", "test_loss" and "metrics" (if they were measured),
 "figures" (statistics from the strategy), and "waiting" (the fraction of their time that the ranks spent waiting).
 With `eval_every`, there is an "epoch" line for each evaluation instead, which "evaluation" numbers from 1.
+
+If a resumed run finds that lines are missing, {"kind": "gap", "until": 5120} takes their place. It gives the position
+in bytes at which they ended, so that the positions in all checkpoints stay valid.
 """
 
 import dataclasses
@@ -23,15 +26,16 @@ from typing import Any
 
 from anabranch.errors import CheckpointError
 from anabranch.training.callbacks.base import Callback, Epoch
+from anabranch.training.run_directory import GAP_PREFIX
 from anabranch.types import Step
 from anabranch.utils.files import storage_error
+from anabranch.utils.notices import notice
 
 MAX_FAILOVER_STEPS = 32  # limit on buffered steps when they are sent to a standby rank after every step
 MAX_BUFFERED_STEPS = (
     1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
 )
 MAX_BUFFERED_SECONDS = 5.0  # Slow steps are written sooner, so that the log can be followed.
-_CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
 _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood", "evaluation")
 
@@ -40,7 +44,7 @@ _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss"
 class LogPrefix:
     """The length and SHA-256 hash of the training log `steps.jsonl` when a checkpoint was saved.
 
-    The length is in bytes.
+    The length is in bytes, and includes the lines that a gap stands for.
     """
 
     length: int
@@ -58,10 +62,8 @@ class Recorder(Callback):
         self._path, self._length = path, prefix.length if prefix else 0
         self._buffered: list[tuple[str, Step]] = []
         self._written_at = time.monotonic()
-        self._digest = _verify_prefix(path, prefix) if prefix else hashlib.sha256()
         try:
-            with path.open("ab") as file:
-                file.truncate(self._length)
+            self._digest = _cut_log(path, prefix or LogPrefix(0, hashlib.sha256().hexdigest()))
         except OSError as error:
             raise storage_error(path, error) from error
 
@@ -146,23 +148,36 @@ def _encode_line(line: dict[str, Any]) -> bytes:
     return json.dumps(line).encode() + b"\n"
 
 
-def _verify_prefix(path: Path, prefix: LogPrefix) -> "hashlib._Hash":
-    digest, remaining = hashlib.sha256(), prefix.length
-    try:
-        with path.open("rb") as file:
-            while remaining and (chunk := file.read(min(remaining, _CHUNK_BYTES))):
-                digest.update(chunk)
-                remaining -= len(chunk)
-    except OSError as error:
-        raise _make_changed_error(path, error.strerror or "it cannot be read") from error
-    if remaining:
-        raise _make_changed_error(path, f"it is {remaining} bytes too short")
-    if digest.hexdigest() != prefix.sha256:
-        raise _make_changed_error(path, "its content differs")
+def _cut_log(path: Path, prefix: LogPrefix) -> "hashlib._Hash":
+    """Remove the lines after `prefix` from the log, and return the hash of the rest. A gap replaces missing lines."""
+    digest, position, size, ends_with_gap = hashlib.sha256(), 0, 0, False
+    with path.open("ab+") as file:
+        file.seek(0)
+        for line in file:
+            is_gap = line.startswith(GAP_PREFIX.encode())
+            end = _read_gap_end(line) if is_gap else position + len(line)
+            if end is None or end > prefix.length or not line.endswith(b"\n"):
+                break
+            digest.update(line)
+            position, size, ends_with_gap = end, size + len(line), is_gap
+        is_short = position < prefix.length
+        if prefix.length and not (is_short or ends_with_gap) and digest.hexdigest() != prefix.sha256:
+            raise CheckpointError(
+                f"{path} has changed since the checkpoint was written (its content differs). Restore the file, or "
+                "delete it to resume without the earlier curves."
+            )
+        file.truncate(size)
+        if is_short:
+            gap = _encode_line({"kind": "gap", "until": prefix.length})
+            file.write(gap)
+            digest.update(gap)
+            notice(f"{path} ends before the checkpoint. Training is not affected, but the run's curves have a gap.")
     return digest
 
 
-def _make_changed_error(path: Path, reason: str) -> CheckpointError:
-    return CheckpointError(
-        f"{path} has changed since the checkpoint was written ({reason}). Restore the file, or start a new run."
-    )
+def _read_gap_end(line: bytes) -> int | None:
+    """Return the position at which the lines of a gap ended, or None if its `line` is damaged."""
+    try:
+        return int(json.loads(line)["until"])
+    except (ValueError, KeyError, TypeError):
+        return None
