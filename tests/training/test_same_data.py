@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import anabranch
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
@@ -72,3 +73,14 @@ def test_data_check_names_the_rank_whose_dataset_differs() -> None:
         DataError, match=r"on rank 2 differs from the one on rank 0 \(different values\)\. Give all ranks"
     ):
         SimulatedWorld(4).run(check)
+
+
+@pytest.mark.slow
+def test_resume_on_a_longer_text_names_the_change_and_init_from(tmp_path):
+    book = tmp_path / "book.txt"
+    book.write_text("".join(f"Boat {number} passes the mill.\n" for number in range(100)))
+    options = {"data": str(book), "out": tmp_path / "run", "progress": False}
+    anabranch.fit("gpt:layers=1,width=8,heads=1,context=16", max_steps=2, **options)
+    book.write_text(book.read_text() + "The river forks below the weir.\n" * 30)
+    with pytest.raises(DataError, match=r"has changed since .* With init_from="):
+        anabranch.fit("gpt:layers=1,width=8,heads=1,context=16", max_steps=4, resume=True, **options)

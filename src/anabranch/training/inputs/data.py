@@ -139,10 +139,10 @@ def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
             f"an earlier release did. To resume it, pass rules={rules} to anabranch.load. If you already do, or do not "
             "call load, restore the original data or start a new run."
         )
-    raise DataError(
-        f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). "
-        f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
-    )
+    advice = f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
+    if folder.find_newest_model() and folder.config.is_file() and folder.read_config().model.description.kind != "dbn":
+        advice += f" With {flag('init_from', folder.path)}, a new run starts from this run's weights."
+    raise DataError(f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). {advice}")
 
 
 def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirectory) -> Rules | None:
@@ -188,8 +188,11 @@ def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset
     returned with that scaling.
     """
     difference = expected.difference(_get_fingerprint(dataset))
-    if difference and not expected.difference(_get_fingerprint(legacy := apply_legacy_scaling(dataset))):
-        return legacy, None
+    has_ids = dataset.preparation is not None and dataset.preparation.scaling.ids is not None  # They were never scaled.
+    if difference and not has_ids:
+        legacy = apply_legacy_scaling(dataset)
+        if not expected.difference(_get_fingerprint(legacy)):
+            return legacy, None
     return dataset, difference
 
 
