@@ -27,7 +27,7 @@ from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.data import Dataset, Preparation, Scaling
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.objectives.sharing import broadcast_module, share_module_tensors
 from anabranch.simulation.cluster import Cluster
@@ -57,6 +57,7 @@ from anabranch.training.trainer import Trainer
 from anabranch.training.world import check_same_options, count_process_cores, resolve_backend
 from anabranch.utils import gpus
 from anabranch.utils.cores import using_threads
+from anabranch.utils.files import check_local_path
 from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import (
     count_mpi_ranks,
@@ -125,6 +126,7 @@ def _find_resumed_step(config: Config, resume: object) -> tuple[Config, int | No
     """Return `config` with the run directory in `resume`, and the step if that has the form "RUN:STEP"."""
     if not isinstance(resume, str | Path):
         return config, None
+    check_local_path(resume, flag("resume", verbatim=True))
     path, step = split_run_step(resume)
     if step is None and not RunDirectory(path).is_run():  # Any other text counts as True or False.
         return config, None

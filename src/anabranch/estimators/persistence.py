@@ -21,7 +21,7 @@ from anabranch.errors import AnabranchError, StorageError
 from anabranch.kernels import Array
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Hosting, TaskState
-from anabranch.utils.files import write_bytes
+from anabranch.utils.files import check_local_path, write_bytes
 from anabranch.utils.tensorfile import serialize_tensors
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -181,6 +181,7 @@ class Kept:
             TypeError: A parameter cannot be serialized, such as a custom strategy.
             OSError: The file cannot be written.
         """
+        check_local_path(path)
         packer = Packer()
         metadata = {"format": FORMAT, "version": __version__, "estimator": packer.pack(self, "")}
         content = serialize_tensors(packer.tensors, {_KEY: json.dumps(metadata)})

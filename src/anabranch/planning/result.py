@@ -11,7 +11,7 @@ from anabranch.planning.figures import PlanFigures, PlanRow, PlanSite
 from anabranch.planning.scripts import make_scripts
 from anabranch.planning.table import format_plan
 from anabranch.training.run_directory import read_json, unreadable_error
-from anabranch.utils.files import make_folder, write_bytes, write_json
+from anabranch.utils.files import check_local_path, make_folder, write_bytes, write_json
 
 PLAN_FILE = "plan.json"
 PLAN_FORMAT = 3
@@ -74,6 +74,7 @@ class Plan(PlanFigures):
         The commands go into shell and Slurm scripts under `scripts`. An earlier plan is replaced with its scripts. Any
         other file of such a name, including a script that you have edited, raises `UsageError`.
         """
+        check_local_path(folder)
         path = Path(folder) / PLAN_FILE
         check_plan_replaceable(Path(folder))
         scripts, earlier = make_scripts(self), {}

@@ -9,6 +9,7 @@ from typing import TypeVar, cast
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.training.changes import change_plan
+from anabranch.training.checkpoint.format import check_checkpoints_can_be_written
 from anabranch.training.config.schema import Config
 from anabranch.training.device import measure_matmul_rates, warn_if_device_changed
 from anabranch.training.resume import check_resumable, update_time_limit
@@ -51,6 +52,8 @@ def set_up(
             update_time_limit(folder, run.config.run.max_seconds)
             if folder.config.exists():
                 change_plan(folder, run, step)
+                if not folder.summary.exists():  # A finished run is only read.
+                    check_checkpoints_can_be_written(folder)
         return run, folder
 
     if comm is None:

@@ -18,6 +18,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 import tyro
 
 from anabranch.errors import UsageError, find_closest_name
+from anabranch.utils.files import check_local_path
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.option_names import to_standard_value
@@ -32,6 +33,8 @@ _SYNONYMS = {
     **dict.fromkeys(("--port", "--host", "--bind", "--address"), "--listen"),
 }
 """Our flags for those of other tools that are spelled too differently to be found as typos."""
+_MAY_HOLD_URL = frozenset(("join", "address", "coordinator", "listen", "prompt"))
+"""The fields whose value is an address or free text. In any other, a URL would be mistaken for a path or a name."""
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (
     ("world", "nccl", " For NCCL, use --device cuda with mpi or torch."),
@@ -153,6 +156,9 @@ def parse_options(
             raise word.make_error(command)
         if missing := [x.settings.metavar for x in positionals[len(words) :] if x.default is dataclasses.MISSING]:
             raise ArgumentError(f"`{command}` needs {' and '.join(missing)}. Run `{command} -h` for examples.")
+    if not any(option.path[-1] in _MAY_HOLD_URL for option in positionals):
+        for word in words:
+            check_local_path(word.text, "An argument")
     passed = _list_flags(arguments)
     used = [x for x in options if x.is_positional or passed & {f"--{x.name}", f"--no-{x.name}"}]
     build = kind if defaults is None else _make_builder(defaults, used)
@@ -245,6 +251,8 @@ def check_arguments(
                 x for name, bad, x in _VALUE_HINTS if name == known[flag].path[-1] and re.fullmatch(bad, value)
             )
             raise ArgumentError(f"Invalid value '{value}' for {flag}. {_describe_values(known[flag])}{hint}")
+        if known[flag].path[-1] not in _MAY_HOLD_URL:
+            check_local_path(value, flag)
     passed = _list_flags(arguments)
     if required := [x for x, option in known.items() if option.default is dataclasses.MISSING and x not in passed]:
         raise ArgumentError(f"`{command}` needs {' and '.join(required)}. Run `{command} -h` for examples.")

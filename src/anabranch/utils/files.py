@@ -1,17 +1,41 @@
-"""Atomic file writes, and free-space checks for the files that back shared memory."""
+"""Atomic file writes, checks of paths, and free-space checks for the files that back shared memory."""
 
 import contextlib
 import errno
 import json
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from anabranch.errors import StorageError, flag
+from anabranch.errors import StorageError, UsageError, flag
 from anabranch.utils.platforms import DEV_SHM, rename, sync_folder
+
+_URL = re.compile(r"([a-zA-Z][\w+.:-]+)://")  # One letter would be a drive of Windows.
+_SCHEME = re.compile(r"([a-zA-Z][\w+.:-]+):")
+
+
+def check_local_path(path: str | os.PathLike[str], subject: str = "The path") -> None:
+    """Raise `UsageError` if `path` is a URL, which the system would take for a relative path.
+
+    `subject` names the option in the message. The message leaves out the rest of the URL, which may hold a password.
+    """
+    if isinstance(path, str):
+        match = _URL.match(path)
+    else:
+        # `Path` has turned "s3://bucket" into "s3:/bucket". That is also how it spells a folder that is named "s3:".
+        first = next(iter(Path(path).parts), "")
+        match = _SCHEME.fullmatch(first)
+        if match and Path(first).is_dir():
+            return
+    if match:
+        raise UsageError(
+            f"{subject} is a URL ({match[1]}://…), but only local files can be read and written. Pass a local path, "
+            "and copy the files from or to that address yourself."
+        )
 
 
 def write_bytes(path: Path, content: bytes) -> None:
@@ -32,6 +56,7 @@ def replacing(path: Path) -> Iterator[Path]:
 
     The file is synced to disk before the rename.
     """
+    check_local_path(path)
     path = path.resolve()  # replace the target of a symlink, not the link
     partial = path.with_name(f".{path.name}.partial")
     try:
@@ -67,6 +92,7 @@ def write_json(path: Path, content: Any) -> None:
 
 def make_folder(path: Path) -> None:
     """Create a directory and any missing parents. Raise `StorageError` on failure."""
+    check_local_path(path)
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:

@@ -31,7 +31,15 @@ from anabranch.data import CURRENT_RULES, Source
 from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tables.frames import features_of, is_frame
-from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
+from anabranch.errors import (
+    AnabranchError,
+    DataError,
+    Interrupted,
+    UsageError,
+    flag,
+    unknown_name,
+    using_python_option_names,
+)
 from anabranch.experiments.comparison.objects import ModelSource, RunObjects, names_language_model
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, make_comparison
@@ -48,7 +56,7 @@ from anabranch.training.build import call_without_weights
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.fields import to_stored_options
-from anabranch.utils.files import make_folder, replacing
+from anabranch.utils.files import check_local_path, make_folder, replacing
 from anabranch.utils.formatting import quote_csv_field, split_names
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
@@ -247,6 +255,7 @@ def compare(
     )
     settings |= {"model": model} if isinstance(model, str) else {}
     console = Console(force_jupyter=False, quiet=not progress)
+    check_local_path(out or "", flag("out"))
     folder = None if settings.get("timing_only") else Path(settings.get("out") or _default_folder())
 
     def show_status(text: str) -> None:

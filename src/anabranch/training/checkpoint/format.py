@@ -22,8 +22,10 @@
     generation The least generation with which a site continues from it, if the run has returned to it.
 """
 
+import errno
 import hashlib
 import json
+import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,7 +33,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.errors import CheckpointError, UsageError, flag
+from anabranch.errors import CheckpointError, StorageError, UsageError, flag
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.formatting import format_name_list
@@ -99,6 +101,50 @@ def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
                 shutil.rmtree(damaged, ignore_errors=True)
     except OSError as error:
         raise storage_error(final, error) from error
+
+
+def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
+    """Raise `StorageError` if the file system lacks an operation that `publish` or the logs need.
+
+    Many mounts of a bucket can create files, but cannot append to one or rename a directory. The run would fail only at
+    its first checkpoint, and lose its work until then.
+    """
+    # These names count as those of unpublished checkpoints, so a later run removes what a kill leaves behind.
+    first, second = (directory.checkpoints / f".{'0' * digits}.partial" for digits in (7, 8))
+    draft, file = first / ".state.json.partial", first / "state.json"
+    is_new = not directory.checkpoints.exists()
+    operation = "creating a directory"
+    try:
+        shutil.rmtree(second, ignore_errors=True)
+        first.mkdir(parents=True, exist_ok=True)
+        operation = "writing a file"
+        file.write_bytes(b"old")
+        draft.write_bytes(b"new")
+        operation = "replacing a file"
+        rename(draft, file)
+        operation = "changing a file"
+        with file.open("ab") as log:
+            log.truncate(1)
+            log.write(b"ext")
+            log.flush()
+            os.fsync(log.fileno())
+        operation = "renaming a directory"
+        rename(first, second)
+        sync_folder(directory.checkpoints)
+        operation = "deleting a directory"
+        shutil.rmtree(second)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise storage_error(directory.checkpoints, error) from error
+        raise StorageError(
+            f"Cannot write checkpoints to {directory.path}, because {operation} fails there ({error.strerror}). Use a "
+            "writable directory on a local disk or a network file system, and not the mount of a bucket."
+        ) from error
+    finally:
+        shutil.rmtree(first, ignore_errors=True)
+        if is_new:
+            with suppress(OSError):
+                directory.checkpoints.rmdir()
 
 
 def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:

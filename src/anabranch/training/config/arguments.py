@@ -34,6 +34,7 @@ from anabranch.training.config.tables import (
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.utils.command_line import CommandOption, Word, check_arguments, list_options, parse_options
+from anabranch.utils.files import check_local_path
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import standardize_arguments, to_standard_name
@@ -402,6 +403,8 @@ def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
 
     `known` holds the parsed values of these flags.
     """
+    for name in ("init_from", "resume", "config"):  # They are read before the full parser checks them.
+        check_local_path(getattr(known, name) or "", flag(name))
     if known.init_from is not None and (source := RunDirectory(split_run_step(known.init_from)[0])).is_run():
         earlier = source.read_config()
         config = config.with_options(**{name: earlier[name] for name in _INHERITED_WITH_WEIGHTS})

@@ -21,6 +21,7 @@ from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, TrainingOptions
 from anabranch.training.config.tables import with_model_defaults
+from anabranch.utils.files import check_local_path
 from anabranch.utils.option_names import to_standard_value
 
 Need = Literal[
@@ -44,11 +45,14 @@ Need = Literal[
 """The values of `option(needs=...)`. `_unmet_need_message` decides whether a run meets each requirement."""
 
 MAX_THREADS = 1024  # With several thousand threads, thread creation fails and the process dies silently.
+_PATH_OPTIONS = ("data", "test_data", "tokenizer", "init_from", "token_file", "out")
 
 
 def check_before_launch(config: Config) -> None:
     """Validate the options that do not depend on the dataset, before any rank is started."""
     check_minimums(config)
+    for name in _PATH_OPTIONS:
+        check_local_path(str(config[name]), flag(name))
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
     _check_data_servers(config)
