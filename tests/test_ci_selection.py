@@ -54,7 +54,8 @@ def collect(tmp_path):
     (tmp_path / "tests/test_b.py").write_text("def test_in_long_file(): pass")
     names = ["test_quick", "test_cuda", *(f"TestSlow::{name}" for name in ("test_core", "test_long", *CASES))]
     durations = {f"tests/test_a.py::{name}": 1 for name in names} | {"tests/test_b.py::test_in_long_file": 5}
-    (tmp_path / ".test_durations").write_text(json.dumps(durations))
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci" / ".test_durations").write_text(json.dumps(durations))
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT / "tests/support")}
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "selection", "-p", "xdist.plugin"]
     command += ["-p", "pytest_split.plugin"]

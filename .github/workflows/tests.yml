@@ -1,4 +1,4 @@
-# All tests and checks on Linux, in shards, and the portable tests on the other systems.
+# All tests and checks on Linux, in shards, the core on other versions, and the portable tests on the other systems.
 name: tests
 
 on:
@@ -30,6 +30,25 @@ jobs:
           # PyPI's torch is a CUDA build, and a shard has up to three environments.
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 
+  versions:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { versions: oldest, python: "3.11" }
+          - { versions: newest, python: "3.x" }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Test spread, FSDP and the relay
+        run: .ci/versions ${{ matrix.versions }}
+        env:
+          PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+
   portable:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
@@ -45,6 +64,6 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Install without MPI
-        run: pip install -c constraints.txt -e . hypothesis pytest pytest-timeout pytest-xdist
+        run: pip install -c constraints.txt -e . hypothesis pytest pytest-split pytest-timeout pytest-xdist
       - name: Run the portable tests
         run: pytest -m "" tests/test_portability.py tests/utils/test_platforms.py

@@ -19,7 +19,7 @@ TIERS_OUTSIDE_SELECTION = {"fast", "checks", "cuda", "benchmark"}
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    path = config.rootpath / ".test_durations"
+    path = config.rootpath / ".ci" / ".test_durations"
     durations = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     for item in find_unsampled_cases(items):
         item.add_marker("full_only")
