@@ -125,6 +125,7 @@ def train_with_checkpoint(strategy, options, folder, saved_at, resumes):
     with context as replica, warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)
         warnings.filterwarnings("ignore", "Detected an existing checkpoint")
+        warnings.filterwarnings("ignore", "TypedStorage is deprecated")  # Older torch warns about its own call.
         if not resumes:
             loops.train(module, optimizer, slice(saved_at))
         if folder:

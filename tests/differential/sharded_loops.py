@@ -102,6 +102,15 @@ def gather(model):
     )
 
 
+def clip_gradients(parameters, limit):
+    if torch.__version__ >= "2.13":
+        nn.utils.clip_grad_norm_(parameters, limit)
+        return
+    # Older torch adds its epsilon to the norm of each shard, so that its own sharded and whole results differ.
+    norm = nn.utils.get_total_norm([p.grad for p in parameters if p.grad is not None])
+    nn.utils.clip_grads_with_norm_(parameters, limit, norm.full_tensor() if isinstance(norm, DTensor) else norm)
+
+
 def take_step(run, model, optimizer, replica, batch, scaler):
     optimizer.zero_grad()
     microbatches = batch.chunk(2, 1) if "accumulate" in run.features else [batch]
@@ -111,7 +120,7 @@ def take_step(run, model, optimizer, replica, batch, scaler):
         scaler.scale(model(microbatch) / len(microbatches)).backward()
     if "clip" in run.features:
         replica.average_gradients()
-        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        clip_gradients(list(model.parameters()), 0.1)
 
 
 @torch.no_grad()

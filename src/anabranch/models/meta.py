@@ -27,7 +27,8 @@ class MetaWeights(TorchDispatchMode):  # type: ignore[no-untyped-call]
         kwargs = kwargs or {}
         tensors = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor)]
         real = [x for x in tensors if not x.is_meta]
-        if any(x.requires_grad for x in real):  # The backward pass would change its `.grad`.
+        # The backward pass would change its `.grad`. An empty one is only the marker of older torch's checkpointing.
+        if any(x.requires_grad and x.numel() for x in real):
             raise RuntimeError("A tensor that is not on the meta device requires a gradient")
         if len(real) < len(tensors):
             if real:
