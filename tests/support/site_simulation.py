@@ -3,12 +3,15 @@
     python tests/support/site_simulation.py --minutes 15       # as many seeds as fit, on all cores
     python tests/support/site_simulation.py --seed 17          # replay one seed, and print its history
     python tests/support/site_simulation.py --revert blame     # undo one safeguard, to see that a rule catches it
+    python tests/support/site_simulation.py --digest 200       # hash each of 200 seeds, to check a refactoring
 
 A seed draws 2 to 8 sites, their sizes, speeds, links and options, and a few faults that may overlap. Then everything is
 repaired, and all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
 """
 
 import argparse
+import hashlib
+import json
 import multiprocessing
 import os
 import random
@@ -264,7 +267,8 @@ class Site:
 class SimulatedJob:
     """The sites and the coordinator of one seed, and the faults that strike them."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, on_write):
+        self._on_write = on_write
         rng = self.rng = random.Random(seed)
         self.world = World(random.Random(f"delays {seed}"))
         self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])
@@ -355,7 +359,8 @@ class SimulatedJob:
 
     def _start_coordinator(self):
         if not (self.referee.server and self.referee.server.process.is_alive):
-            self.referee.note_coordinator(StoreServer(Process(self.world, self.hub), self.referee.check_event))
+            server = StoreServer(Process(self.world, self.hub), self.referee.check_event, self._on_write)
+            self.referee.note_coordinator(server)
 
     def _stop(self, name):
         if name in self.sites and self.sites[name].is_alive:
@@ -507,9 +512,9 @@ REVERTS = {
 """The safeguards that can be undone, each as the attributes that replace it."""
 
 
-def simulate(seed, revert=None):
+def simulate(seed, revert=None, on_write=lambda key, value: None):
     """Run one seed, and return the broken rule or "", the history, and the counts of the faults."""
-    job = SimulatedJob(seed)
+    job = SimulatedJob(seed, on_write)
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, {HEARTBEAT_SECONDS: str(TIMEOUT), JOIN_SECONDS: "1800"}))
         stack.enter_context(mock.patch.object(member, "notice", job.referee.note_warning))
@@ -522,6 +527,20 @@ def simulate(seed, revert=None):
         except RuleBroken as error:
             return str(error), list(job.referee.history), job.faults
         return "", list(job.referee.history), job.faults + Counter({f"jobs of {len(job.names)} sites": 1})
+
+
+def compute_digest(seed):
+    """Return a hash of a seed's history, events and heartbeats. It ignores the order of keys, and those set to null."""
+    torch.set_num_threads(1)
+    digest = hashlib.sha256()
+
+    def add(key, value):
+        content = {name: each for name, each in json.loads(value).items() if each is not None}
+        digest.update(json.dumps([key, content], sort_keys=True).encode())
+
+    problem, history, _ = simulate(seed, on_write=add)
+    digest.update(json.dumps([problem, history]).encode())
+    return digest.hexdigest()[:16]
 
 
 def describe_failure(seed, problem, history, lines=25):
@@ -541,7 +560,14 @@ def main():
     parser.add_argument("--minutes", type=float, default=1)
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--revert", choices=REVERTS)
+    parser.add_argument("--digest", type=int, metavar="SEEDS", help="Print a hash of each of that many seeds.")
     options = parser.parse_args()
+    if options.digest:
+        numbers = range(options.first, options.first + options.digest)
+        with multiprocessing.Pool(options.processes) as pool:
+            for seed, digest in zip(numbers, pool.imap(compute_digest, numbers), strict=True):
+                print(seed, digest, flush=True)
+        return False
     if options.seed is not None:
         problem, history, _ = simulate(options.seed, options.revert)
         print(*history, problem or "All rules held.", sep="\n")

@@ -310,10 +310,10 @@ class End:
 
 
 class StoreServer:
-    """A bare key-value store. `on_append` sees each event of the job's log."""
+    """A bare key-value store. `on_append` sees each event of the job's log, and `on_write` also each heartbeat."""
 
-    def __init__(self, process, on_append):
-        self.process, self.values, self._on_append = process, {}, on_append
+    def __init__(self, process, on_append, on_write):
+        self.process, self.values, self._on_append, self._on_write = process, {}, on_append, on_write
 
         def accept(end):
             end.on_data = lambda request: request(self, end)
@@ -322,8 +322,11 @@ class StoreServer:
 
     def set(self, key, value):
         self.values[key] = value.encode()
+        if key.startswith("heartbeat"):
+            self._on_write(key, value)
 
     def append(self, key, value):
+        self._on_write(key, value)
         self.values[key] = self.values.get(key, b"") + value.encode()
         self._on_append(value.encode())
 
