@@ -25,14 +25,14 @@ from anabranch.utils.option_names import standardize_arguments, to_standard_name
 
 ROOT = Path(anabranch.__file__).parent
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*[a-z0-9](?![\w-])")
-TRAINING = ("data/", "comm/", "kernels/", "models/", "objectives/", "optim/", "strategies/", "training/")
+TRAINING = ("data/", "comm/", "sites/", "kernels/", "models/", "objectives/", "optim/", "strategies/", "training/")
 MODULES = {
     "train": (*TRAINING, "cli/train"),
     "fit": (*TRAINING, "api/fit", "api/inputs", "api/options", "api/run_directory", "api/session", "api/strategy"),
     "simulate": ("simulation/runner", "simulation/sweep", "simulation/stage", "simulation/timing", "cli/simulate"),
     "compare": ("experiments/comparison/", "cli/compare"),
     "plan": ("planning/", "cli/plan"),
-    "spread": ("integrations/", "comm/membership/", "strategies/sync/elastic_group", "strategies/sync/shared_settings"),
+    "spread": ("integrations/", "sites/", "strategies/sync/elastic_group", "strategies/sync/shared_settings"),
     "load": ("data/",),
     "predict": ("cli/predict",),
     "evaluate": ("cli/evaluate",),
@@ -42,7 +42,7 @@ MODULES = {
 }
 """The modules whose messages each entry point prints, by the start of their paths."""
 UNREACHED = {
-    ("spread", "token_file"): ("comm/membership/relay/tokens.py",),  # only if a file is given
+    ("spread", "token_file"): ("sites/transport/relay/tokens.py",),  # only if a file is given
     ("train", "timing_only"): "optim/",  # only on the meta device of a simulation
     ("train", "strategies"): "strategies/registry/parser",  # a list of strategies
     ("fit", "overwrite"): "training/run_directory",  # only with `can_overwrite`

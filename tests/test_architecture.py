@@ -186,7 +186,7 @@ def is_sequence(node: ast.expr) -> bool:
 def test_source_has_one_fact_per_line() -> None:
     wrong = []
     for path in ROOT.rglob("*.py"):
-        is_site_code = path.relative_to(ROOT).as_posix().startswith(("comm/membership/", "integrations/"))
+        is_site_code = path.relative_to(ROOT).as_posix().startswith(("sites/", "integrations/"))
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult):
                 sides = node.left, node.right

@@ -21,9 +21,9 @@ import anabranch.integrations.spread.elastic
 import anabranch.integrations.spread.interface
 import anabranch.integrations.spread.sharded_state  # noqa: F401
 from anabranch.cli import coordinator
-from anabranch.comm.membership.relay import link, server  # noqa: F401
-from anabranch.comm.membership.relay.keys import KeyFolder
-from anabranch.comm.membership.relay.tokens import TOKEN
+from anabranch.sites.transport.relay import link, server  # noqa: F401
+from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.sites.transport.relay.tokens import TOKEN
 from harness.rig import Rig
 
 _NETWORK_NAMESPACE, _HOST_NAME_NAMESPACE = 0x40000000, 0x04000000

@@ -42,10 +42,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 import anabranch
-from anabranch.comm.membership import transfer
-from anabranch.comm.membership.job import Position
-from anabranch.comm.membership.member import Membership
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
+from anabranch.sites.log.job import Position
+from anabranch.sites.member import Membership
+from anabranch.sites.protocol import transfer
+from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 from anabranch.cli.coordinator import _watch
-from anabranch.comm.membership.heartbeats import Heartbeat
-from anabranch.comm.membership.job import Job
-from anabranch.comm.membership.monitor import JobMonitor
+from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.job import Job
+from anabranch.sites.monitoring.monitor import JobMonitor
 
 
 def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):

@@ -12,11 +12,11 @@ from site_threads import Coordinator, Crash, RelayCoordinator, train
 from anabranch.cli.diagnostics.coordinator_check import check_coordinator
 from anabranch.cli.main import main
 from anabranch.cli.status import format_status
-from anabranch.comm.membership.heartbeats import Heartbeat
-from anabranch.comm.membership.job import Job, Position
-from anabranch.comm.membership.monitor import JobMonitor
-from anabranch.comm.membership.relay.keys import KeyFolder
-from anabranch.comm.membership.relay.tokens import Token
+from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.job import Job, Position
+from anabranch.sites.monitoring.monitor import JobMonitor
+from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.sites.transport.relay.tokens import Token
 from anabranch.utils.platforms import IS_WINDOWS
 
 

@@ -26,8 +26,8 @@ from torch.distributed.fsdp import fully_shard
 
 import anabranch
 from anabranch.cli import coordinator
-from anabranch.comm.membership.relay import link, server  # noqa: F401
-from anabranch.comm.membership.relay.keys import KeyFolder
+from anabranch.sites.transport.relay import link, server  # noqa: F401
+from anabranch.sites.transport.relay.keys import KeyFolder
 
 FOLDER, SHARDS = Path(sys.argv[1]), int(sys.argv[2])
 HUB, NAMES = "198.51.100.1", ["behind-a-nat", "behind-a-proxy", "same-address"]

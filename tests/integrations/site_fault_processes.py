@@ -32,13 +32,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
 from anabranch.comm.long_link import LongLink
-from anabranch.comm.membership import protocol, transfer
-from anabranch.comm.membership.client import JobClient
-from anabranch.comm.membership.heartbeats import HEARTBEAT_SECONDS
-from anabranch.comm.membership.member import Membership
-from anabranch.comm.membership.relay import link  # noqa: F401
-from anabranch.comm.membership.relay.keys import KeyFolder
 from anabranch.errors import CommunicationError
+from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
+from anabranch.sites.member import Membership
+from anabranch.sites.protocol import rounds, transfer
+from anabranch.sites.transport.client import JobClient
+from anabranch.sites.transport.relay import link  # noqa: F401
+from anabranch.sites.transport.relay.keys import KeyFolder
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 FOLDER, IS_RELAYED = Path(sys.argv[1]), sys.argv[3] == "relay"
@@ -226,7 +226,7 @@ def freeze():
 
     def watch():
         intercept(
-            protocol.RoundProtocol,
+            rounds.RoundProtocol,
             "report_missing_sites",
             1,
             lambda: os.kill(sleeper, signal.SIGCONT),

@@ -23,12 +23,12 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
-from anabranch.comm.membership import admission, transfer
-from anabranch.comm.membership.member import Membership
-from anabranch.comm.membership.pace import describe_balance
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
+from anabranch.sites.log.pace import describe_balance
+from anabranch.sites.member import Membership
+from anabranch.sites.protocol import admission, transfer
+from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
 from anabranch.training import site_run

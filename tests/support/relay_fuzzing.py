@@ -11,16 +11,16 @@ import sys
 from collections import Counter
 from contextlib import suppress
 
-from anabranch.comm.membership.job import Job, parse_job
-from anabranch.comm.membership.monitor import JobMonitor
-from anabranch.comm.membership.path import BaseConnections
-from anabranch.comm.membership.relay import pages
-from anabranch.comm.membership.relay.hub import Hub, Session
-from anabranch.comm.membership.relay.messages import MAX_PART_BYTES, FrameHeader, Malformed, parse_process
-from anabranch.comm.membership.relay.streams import MAX_EARLY, Streams
-from anabranch.comm.membership.relay.switch import End, Switch
-from anabranch.comm.membership.relay.tokens import Token
 from anabranch.errors import UsageError
+from anabranch.sites.log.job import Job, parse_job
+from anabranch.sites.monitoring.monitor import JobMonitor
+from anabranch.sites.transport.base import BaseConnections
+from anabranch.sites.transport.relay import pages
+from anabranch.sites.transport.relay.hub import Hub, Session
+from anabranch.sites.transport.relay.messages import MAX_PART_BYTES, FrameHeader, Malformed, parse_process
+from anabranch.sites.transport.relay.streams import MAX_EARLY, Streams
+from anabranch.sites.transport.relay.switch import End, Switch
+from anabranch.sites.transport.relay.tokens import Token
 
 SITES = ["a#1", "b#2", "c#3"]
 ODD = [None, True, -1, 0, 1, 2**63, 10**400, 0.5, 1e299, -1e299, 1e308, float("nan"), float("inf"), "", "a#1", "b#2"]

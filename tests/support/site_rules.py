@@ -6,8 +6,8 @@ from itertools import combinations
 
 from site_world import RuleBroken
 
-from anabranch.comm.membership.job import Job, get_name
-from anabranch.comm.membership.settings import SiteSettings
+from anabranch.sites.log.job import Job, get_name
+from anabranch.sites.settings import SiteSettings
 
 TIMEOUT = 2.0
 GRACE = 3 * TIMEOUT

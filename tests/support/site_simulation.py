@@ -28,18 +28,19 @@ import torch
 from site_rules import TIMEOUT, Referee
 from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreServer, World
 
-from anabranch.comm.membership import member, transfer
-from anabranch.comm.membership.admission import Admission
-from anabranch.comm.membership.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
-from anabranch.comm.membership.layout import Layout
-from anabranch.comm.membership.member import Hooks, Membership, Rejoined
-from anabranch.comm.membership.protocol import Proposal, RoundProtocol
-from anabranch.comm.membership.settings import SiteSettings
-from anabranch.comm.membership.store_client import HEARTBEAT_SECONDS
-from anabranch.comm.membership.transfer import Mean, Replay, State
-from anabranch.comm.membership.verdicts import Arrival
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
+from anabranch.sites import member
+from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
+from anabranch.sites.log.verdicts import Arrival
+from anabranch.sites.member import Hooks, Membership, Rejoined
+from anabranch.sites.protocol import transfer
+from anabranch.sites.protocol.admission import Admission
+from anabranch.sites.protocol.layout import Layout
+from anabranch.sites.protocol.rounds import Proposal, RoundProtocol
+from anabranch.sites.protocol.transfer import Mean, Replay, State
+from anabranch.sites.settings import SiteSettings
+from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 
 RECOVERY_SECONDS = 150
 EVERY = 3

@@ -14,10 +14,10 @@ from torch import nn
 from torch.distributed import TCPStore
 
 import anabranch
-from anabranch.comm.membership import store_client
-from anabranch.comm.membership.relay.keys import KeyFolder
-from anabranch.comm.membership.relay.server import RelayServer
-from anabranch.comm.membership.relay.tokens import Relay
+from anabranch.sites.transport.direct import store_client
+from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.sites.transport.relay.server import RelayServer
+from anabranch.sites.transport.relay.tokens import Relay
 
 
 class Coordinator:

@@ -1,6 +1,6 @@
 """A deterministic world for the protocol of sites: virtual time, threads as greenlets, sockets, a store and Gloo.
 
-It implements the interfaces of `System`, `Network` and `Coordinator`, so all of `comm/membership` above them is real.
+It implements the interfaces of `System`, `Network` and `Coordinator`, so all of `sites` above them is real.
 Every delay is drawn from one seeded generator. `site_simulation.py` runs sites and faults in it.
 """
 
@@ -14,7 +14,7 @@ from functools import partial
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from anabranch.comm.membership.store_client import Coordinator
+from anabranch.sites.transport.direct.store_client import Coordinator
 
 RETRANSMIT_SECONDS = 0.2
 END, RESET = object(), object()

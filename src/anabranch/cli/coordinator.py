@@ -15,10 +15,10 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.comm.membership.monitor import JobMonitor, Status, format_drop, format_title
-from anabranch.comm.membership.relay.keys import KeyFolder
-from anabranch.comm.membership.relay.tokens import format_host
 from anabranch.errors import UsageError
+from anabranch.sites.monitoring.monitor import JobMonitor, Status, format_drop, format_title
+from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.sites.transport.relay.tokens import format_host
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -98,7 +98,7 @@ def _announce(host: str, port: int, scheme: str, site_option: str, advice: str =
 @contextmanager
 def _host_relay(listener: socket.socket, folder: str) -> Iterator[Callable[[], Status]]:
     """Serve `listener` as a relay with the keys in `folder`, and yield a function that returns the job's status."""
-    from anabranch.comm.membership.relay.server import RelayServer
+    from anabranch.sites.transport.relay.server import RelayServer
 
     keys = KeyFolder(Path(folder))
     if keys.prepare():
@@ -123,8 +123,8 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     """Serve `listener` as a torch store, and yield a function that returns the job's status and publishes it."""
     from torch.distributed import TCPStore
 
-    from anabranch.comm.membership.job import Job
-    from anabranch.comm.membership.store_client import OLDER_SITES, Coordinator, StoreClient
+    from anabranch.sites.log.job import Job
+    from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator, StoreClient
 
     host, port = listener.getsockname()[:2]
     address = ip_address(host)

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.comm.membership.relay.keys import KeyFolder, check_name
 from anabranch.errors import StorageError, UsageError
+from anabranch.sites.transport.relay.keys import KeyFolder, check_name
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice

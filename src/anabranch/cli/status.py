@@ -10,11 +10,11 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.comm.membership.job import Job
-from anabranch.comm.membership.monitor import JobMonitor, Status, format_drop, format_title, tabulate_sites
-from anabranch.comm.membership.pace import describe_batches
-from anabranch.comm.membership.relay.tokens import Relay, find_relay
 from anabranch.errors import CommunicationError
+from anabranch.sites.log.job import Job
+from anabranch.sites.log.pace import describe_batches
+from anabranch.sites.monitoring.monitor import JobMonitor, Status, format_drop, format_title, tabulate_sites
+from anabranch.sites.transport.relay.tokens import Relay, find_relay
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_lines
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _fetch_from_relay(relay: Relay) -> Status:
-    from anabranch.comm.membership.relay.dialer import DialError, fetch_status
+    from anabranch.sites.transport.relay.dialer import DialError, fetch_status
 
     try:
         return asyncio.run(fetch_status(relay, _SECONDS))
@@ -60,7 +60,7 @@ def _fetch_from_relay(relay: Relay) -> Status:
 
 
 def _fetch_from_store(address: str) -> Status:
-    from anabranch.comm.membership.store_client import Coordinator, StoreClient
+    from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
 
     coordinator = Coordinator.find(address)
     if status := coordinator.ask(Coordinator.read_status, _SECONDS):

@@ -11,7 +11,6 @@ from typing import Any
 
 from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS, choose_connections
-from anabranch.comm.membership.relay.tokens import parse_relay_address
 from anabranch.errors import UsageError
 from anabranch.models.transformer_shape import TransformerShape, lists_sizes
 from anabranch.planning.scripts import FIRST_NODE, KEYS, to_file_name
@@ -20,6 +19,7 @@ from anabranch.planning.topology import RelayLink, Topology
 from anabranch.planning.workers import Share
 from anabranch.simulation.parallelism import WorkerLayout
 from anabranch.simulation.profiles import ModelProfile
+from anabranch.sites import parse_relay_address
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import declared_flags, get_capabilities
 from anabranch.strategies.registry.parser import ParsedStrategy

@@ -7,8 +7,6 @@ from os import PathLike, fspath
 from os.path import exists, expanduser
 from typing import Any
 
-from anabranch.comm.membership.relay.tokens import is_relay_address, parse_relay_address
-from anabranch.comm.membership.store_client import Coordinator
 from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag, using_python_option_names
 from anabranch.planning import notes
@@ -32,6 +30,7 @@ from anabranch.planning.topology import RelayLink
 from anabranch.planning.workers import find_slowest, find_smallest
 from anabranch.simulation.cluster import Cluster, checks
 from anabranch.simulation.cluster.units import parse_link_option
+from anabranch.sites import Coordinator, is_relay_address, parse_relay_address
 from anabranch.strategies.registry.parser import ParsedStrategy, Strategies
 from anabranch.utils.keywords import suggesting_keywords
 from anabranch.utils.notices import notice

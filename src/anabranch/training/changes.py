@@ -12,10 +12,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.membership.job import Position
 from anabranch.data import sharding
 from anabranch.errors import CheckpointError, UsageError, flag
 from anabranch.optim.schedules import compute_rate_factor
+from anabranch.sites import Position
 from anabranch.strategies import Shard, TaskState
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.training.checkpoint.format import (

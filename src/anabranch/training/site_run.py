@@ -14,16 +14,23 @@ import torch
 from torch import nn
 
 from anabranch.comm.base import Communicator, get_link_usage, get_untimed
-from anabranch.comm.membership.job import Position, make_site_id, make_token
-from anabranch.comm.membership.member import Hooks, Membership, Record
-from anabranch.comm.membership.progress import ProgressMeter
-from anabranch.comm.membership.settings import SiteSettings, find_coordinator
 from anabranch.comm.tensors import broadcast_text
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
 from anabranch.errors import StorageError, UsageError, flag
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
+from anabranch.sites import (
+    Hooks,
+    Membership,
+    Position,
+    ProgressMeter,
+    Record,
+    SiteSettings,
+    find_coordinator,
+    make_site_id,
+    make_token,
+)
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.registry.declaration import exchange_of

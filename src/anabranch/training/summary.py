@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from anabranch import __version__
-from anabranch.comm.membership.pace import describe_balance
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.data import Preparation
 from anabranch.errors import CheckpointError
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors, state_tensors
+from anabranch.sites import describe_balance
 from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config

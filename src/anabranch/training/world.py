@@ -16,10 +16,10 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.launchers import check_ranks_launched as check_ranks_launched  # deprecated import path
 from anabranch.comm.launchers import detect_launched_ranks
 from anabranch.comm.launchers import is_standalone as is_standalone  # deprecated import path
-from anabranch.comm.membership.relay.tokens import find_relay, is_relay_address
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag
+from anabranch.sites import find_relay, is_relay_address
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.parallel import expand_custom_options

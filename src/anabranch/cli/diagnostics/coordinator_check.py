@@ -9,15 +9,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from anabranch.cli.diagnostics.facts import Finding, format_link_options, note, ok, problem
-from anabranch.comm.membership.relay import messages
-from anabranch.comm.membership.relay.tokens import Relay, find_relay
 from anabranch.errors import CommunicationError
+from anabranch.sites.transport.relay import messages
+from anabranch.sites.transport.relay.tokens import Relay, find_relay
 
 if TYPE_CHECKING:
     from aiohttp import ClientWebSocketResponse
     from torch.distributed import Store
 
-    from anabranch.comm.membership.store_client import Coordinator
+    from anabranch.sites.transport.direct.store_client import Coordinator
 
 _DIAL_SECONDS = 10.0
 _PINGS = 5
@@ -39,7 +39,7 @@ def _describe_link(round_trip: float, rate: float) -> Finding:
 
 
 def _check_relay(relay: Relay, seconds: float) -> list[Finding]:
-    from anabranch.comm.membership.relay.dialer import DialError, find_proxy
+    from anabranch.sites.transport.relay.dialer import DialError, find_proxy
 
     passed = [
         ok("port", f"{relay} answers" + (", through the proxy in HTTPS_PROXY" if find_proxy(relay) else "")),
@@ -59,7 +59,7 @@ def _check_relay(relay: Relay, seconds: float) -> list[Finding]:
 
 async def _measure_relay(relay: Relay, seconds: float) -> tuple[float, float]:
     """Return the round trip, and the bytes per second that the link carries in both directions at once."""
-    from anabranch.comm.membership.relay.dialer import open_websocket
+    from anabranch.sites.transport.relay.dialer import open_websocket
 
     async with AsyncExitStack() as stack:
         connections = [
@@ -106,7 +106,7 @@ async def _time_echo(connection: "ClientWebSocketResponse") -> float:
 
 
 def _check_store(address: str, seconds: float) -> list[Finding]:
-    from anabranch.comm.membership.store_client import Coordinator
+    from anabranch.sites.transport.direct.store_client import Coordinator
 
     coordinator = Coordinator.find(address)
     try:

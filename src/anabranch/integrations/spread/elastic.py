@@ -15,12 +15,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator, Op
-from anabranch.comm.membership.job import Position, make_site_id, make_token
-from anabranch.comm.membership.member import Membership, Rejoined, check_fixed_options, check_site_options
-from anabranch.comm.membership.relay.tokens import Relay
-from anabranch.comm.membership.settings import SiteSettings, find_coordinator
-from anabranch.comm.membership.store_client import Coordinator
-from anabranch.comm.membership.transfer import State
 from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
@@ -28,6 +22,20 @@ from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.shard_group import ShardGroup
+from anabranch.sites import (
+    Coordinator,
+    Membership,
+    Position,
+    Rejoined,
+    Relay,
+    SiteSettings,
+    State,
+    check_fixed_options,
+    check_site_options,
+    find_coordinator,
+    make_site_id,
+    make_token,
+)
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers

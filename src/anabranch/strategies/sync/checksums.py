@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor
 
-from anabranch.comm.membership.layout import Layout
+from anabranch.sites import Layout
 
 HASH_MODULUS = (1 << 31) - 1
 """The prime modulo which the results of `hash_by_position` add up."""

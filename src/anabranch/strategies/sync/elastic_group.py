@@ -17,17 +17,29 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
-from anabranch.comm.membership.job import CLOSING, ENDING, HASH_BITS, REGULAR, Position, is_sharded
-from anabranch.comm.membership.layout import Layout
-from anabranch.comm.membership.member import Membership, Rejoined, Round
-from anabranch.comm.membership.mesh import Mesh, Route
-from anabranch.comm.membership.pace import StepClock
-from anabranch.comm.membership.protocol import Proposal, RoundFunction
-from anabranch.comm.membership.transfer import Mean, State
-from anabranch.comm.membership.verdicts import Arrival
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import DivergedError
+from anabranch.sites import (
+    CLOSING,
+    ENDING,
+    HASH_BITS,
+    REGULAR,
+    Arrival,
+    Layout,
+    Mean,
+    Membership,
+    Mesh,
+    Position,
+    Proposal,
+    Rejoined,
+    Round,
+    RoundFunction,
+    Route,
+    State,
+    StepClock,
+    is_sharded,
+)
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import UPDATE_ARRIVED, TensorRoles

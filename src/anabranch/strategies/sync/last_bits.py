@@ -11,8 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from anabranch.comm.membership.member import Membership
-from anabranch.comm.membership.mesh import Route
+from anabranch.sites import Membership, Route
 
 _BLOCK = 1 << 14  # elements
 

@@ -14,11 +14,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.compression.chunks import split_into_blocks
-from anabranch.comm.membership.job import is_sharded
-from anabranch.comm.membership.member import Membership, Round
-from anabranch.comm.membership.mesh import Mesh, Route
-from anabranch.comm.membership.protocol import RoundFunction
-from anabranch.comm.membership.transfer import Mean, Replay
+from anabranch.sites import Mean, Membership, Mesh, Replay, Round, RoundFunction, Route, is_sharded
 
 _PIECE_BYTES = 16 << 20
 

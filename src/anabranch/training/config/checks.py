@@ -2,9 +2,6 @@
 
 from typing import Literal, get_args
 
-from anabranch.comm.membership.member import check_fixed_options, check_site_options
-from anabranch.comm.membership.relay.tokens import check_no_token, is_relay_address, parse_relay_address
-from anabranch.comm.membership.store_client import Coordinator
 from anabranch.errors import UsageError, flag
 from anabranch.models.compiling import check_compiler
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
@@ -12,6 +9,14 @@ from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import ADAMS, DECAYING
+from anabranch.sites import (
+    Coordinator,
+    check_fixed_options,
+    check_no_token,
+    check_site_options,
+    is_relay_address,
+    parse_relay_address,
+)
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.registry.declaration import Capabilities, capabilities_of

@@ -1,0 +1,442 @@
+"""The state of a job across sites, as a function of a log of events. All who read the log reach the same decisions.
+
+A site has one or more processes. Each exchanges its shard with those that hold the same weights in the other sites.
+A round takes one or more *attempts*. All members arrive, exchange copies of their updates, and vote. The last vote
+commits the round. Any change of the members ends the attempt instead, and the round is tried again:
+
+    event     posted by                           effect
+    hello     a site that has started             has the others read its heartbeat; "forget" undoes that
+    arrive    each member                         says at which step it is, and how large its update is
+    vote      each member that has the mean       commits the round if it is the last vote
+    drop      any process                         removes sites, or with none only starts another attempt
+    call      a member whose deadline has passed  has the others end their round with the steps that they have taken
+    request   a newcomer that reaches all members makes it a candidate for admission
+    admit     a member between two rounds         begins a transfer from it to a candidate, while the rounds continue
+    cancel    either end of a transfer            ends it
+    enter     a newcomer with the job's state     adds that site
+    claim     a site with a newer state           replaces the job, as at its start or after the store was lost
+    resume    a member of a job that was resumed  ends the wait for sites that may hold a newer state
+
+An event names the attempt or the connections that its sender knew, and is ignored in any other. So it is safe to post
+one twice. The log speaks only of sites, so its size does not depend on the number of their processes.
+"""
+
+import json
+import re
+import secrets
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from anabranch.sites.log.pace import Effort, add_round
+from anabranch.sites.log.verdicts import Arrival, remember_norm, weigh_updates
+
+SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
+REGULAR, ENDING, CLOSING = range(3)
+"""The phases of a round. Training ends with any number of shortened rounds, and then one that closes the job."""
+
+HASH_BITS = 32
+"""The number of low bits in `Position.history` that are a hash."""
+
+MAX_SITE_SIZE = 4096
+TOO_SLOW = "it cannot catch up with the rounds, which takes more than"
+"""The start of the reason for which a transfer ends if the link is too slow. The bandwidth follows."""
+
+Event = dict[str, Any]
+
+_PROCESSES = re.compile(r"#[0-9a-f]*([sx])([1-9][0-9]{0,3})$")
+_ID_BITS = 48  # as many as `make_token` has
+_MAX_SITES = 1 << 16
+_MAX_SETBACKS = 32
+_INCIDENTAL = ("id", "round_trip")
+
+
+class Position(NamedTuple):
+    """An identifier of a training state, by which the sites of a distributed job check that they hold the same state.
+
+    The low bits of `origin` are the random ID of the job, and the others its generation. `round` counts its completed
+    synchronization rounds. The low bits of `history` are a hash of the sites that took part in those rounds, and the
+    others count the sites of the last round.
+    """
+
+    origin: int
+    round: int
+    history: int
+
+    @property
+    def sites(self) -> int:
+        """The number of sites in the last round, or 0 if the state is from a release that did not record it."""
+        count = self.history >> HASH_BITS
+        return count if count < _MAX_SITES else 0
+
+    @property
+    def job_id(self) -> int:
+        """The random ID of the job, which all its generations share."""
+        return self.origin % (1 << _ID_BITS)
+
+    @property
+    def generation(self) -> int:
+        """A number that rises whenever the job's plan is changed, or the job returns to a checkpoint."""
+        return self.origin >> _ID_BITS
+
+    def with_generation(self, generation: int) -> "Position":
+        """Return this position in another `generation` of its job."""
+        return self._replace(origin=generation << _ID_BITS | self.job_id)
+
+    def is_after(self, other: "Position") -> bool:
+        """Return whether this state may replace `other`: it has more rounds, unless generations of one job decide."""
+        if self.job_id == other.job_id and self.generation != other.generation:
+            return self.generation > other.generation
+        return self.round > other.round
+
+
+class Commit(NamedTuple):
+    """The record of a completed synchronization round, in which the sites of a training job averaged their updates.
+
+    `attempt` is the ID of the try that succeeded, since a round is repeated after a failure. `step` is the optimizer
+    step of the round. `weights` maps each site's ID to its weight in the mean, and `dropped` maps the ID of each
+    removed site to the reason for its removal. `arrivals` has the message with which each site began the round.
+    """
+
+    attempt: str
+    step: int
+    weights: dict[str, float]
+    dropped: dict[str, str]
+    arrivals: dict[str, Arrival] = {}  # noqa: RUF012
+
+
+class Transfer(NamedTuple):
+    """The transfer with that `name` from the member `sender` to a newcomer, which begins with `size` bytes per process.
+
+    `round_trip` and `connections` describe its link, as in `Job`.
+    """
+
+    name: str
+    sender: str
+    size: int = 0
+    round_trip: float = 0.0
+    connections: int = 0
+
+
+class Setback(NamedTuple):
+    """The record of a site that has been removed from a job `times` times in a row, without completing a round.
+
+    `reason` is that of the last removal, and `is_link` tells whether the cause was a failed link to another site.
+    """
+
+    times: int = 0
+    reason: str = ""
+    is_link: bool = False
+
+
+def make_token() -> str:
+    """Return a random identifier."""
+    return secrets.token_hex(6)
+
+
+def make_site_id(name: str, token: str, size: int = 1, *, is_sharded: bool = False) -> str:
+    """Return the ID of a site, which tells its `size` and whether its processes shard the model or each hold a copy."""
+    return f"{name}#{token}" if size == 1 else f"{name}#{token}{'s' if is_sharded else 'x'}{size}"
+
+
+def get_size(site: str) -> int:
+    """Return the number of processes of the site with the ID `site`."""
+    return min(int(match[2]), MAX_SITE_SIZE) if (match := _PROCESSES.search(site)) else 1
+
+
+def is_sharded(site: str) -> bool:
+    """Return whether the site with the ID `site` has several processes, each of which holds a part of the model."""
+    return bool((match := _PROCESSES.search(site)) and match[1] == "s")
+
+
+def list_processes(site: str) -> list[str]:
+    """Return the IDs of the processes of the site with the ID `site`."""
+    return [f"{site}#{rank}" for rank in range(get_size(site))]
+
+
+def get_site(process: str) -> str:
+    """Return the ID of the site to which a process belongs. A process ID has the form SITE#RANK."""
+    return process.rpartition("#")[0]
+
+
+def get_name(member: str) -> str:
+    """Return the NAME part of the site ID `member`, which has the form NAME#TOKEN."""
+    return member.partition("#")[0]
+
+
+@dataclass
+class Job:
+    """The state of a multi-site training job, which every process computes from the same log of events.
+
+    The member sites synchronize in rounds. An attempt is one try at a round, which is repeated if it fails or the
+    members change. A round is committed once all members have its result. A job without members waits for a site to
+    start it.
+
+    Attributes:
+        attempt: ID of the current attempt.
+        group: ID of the connections between the members. They are reused after a successful round.
+        settings_hash: Hash of the settings that all sites must share.
+        position: Identity of the training state that the members hold.
+        members: IDs of the sites, the oldest first.
+        is_fixed: Whether the sites cannot change once they train. The job then learns nothing of their progress.
+        round_trip: Longest round trip of a member to the store, in seconds.
+        connections: Number of connections to each peer that a member has asked for, or 0.
+        last: The latest committed round.
+        is_finished: Whether that round has closed the job.
+        norm: The size of the recent updates, against which the next ones are checked.
+        lineage: ID that changes whenever the job is started or resumed from the state of one site.
+        expected: Number of sites that the job had before it was resumed, for as long as it waits for them.
+        awaited: The names of those sites, if they are known.
+        lost_rounds: Number of rounds by which the resumed state is behind the job's, until it commits another round.
+        failures: Number of attempts in a row that failed without a known cause.
+        dropped: Why sites were removed since the last commit, by ID.
+        setbacks: The sites that have not completed a round since they were removed, by name.
+        candidates: The sites that reach all members and wait for admission, each with the properties of its link.
+        transfers: The transfers of the state, by the ID of their receiver.
+        efforts: The work of each site since the job was started or resumed, by name.
+        due_step: The step of the current round if a member has called for it, and otherwise 0.
+        arrivals: The message of each member that is ready to synchronize in this attempt.
+        votes: The members that have finished averaging the updates in this attempt.
+        roster: The sites that have heartbeats in the store, members or not, each with the ID of its "hello" event.
+    """
+
+    attempt: str = ""
+    group: str = ""
+    settings_hash: str = ""
+    position: Position = Position(0, 0, 0)  # noqa: RUF009
+    members: list[str] = field(default_factory=list)
+    is_fixed: bool = False
+    round_trip: float = 0.0
+    connections: int = 0
+    last: Commit | None = None
+    is_finished: bool = False
+    norm: float = 0.0
+    lineage: str = ""
+    expected: int = 0
+    awaited: list[str] = field(default_factory=list)
+    lost_rounds: int = 0
+    failures: int = 0
+    dropped: dict[str, str] = field(default_factory=dict)
+    setbacks: dict[str, Setback] = field(default_factory=dict)
+    candidates: dict[str, dict[str, float]] = field(default_factory=dict)
+    transfers: dict[str, Transfer] = field(default_factory=dict)
+    efforts: dict[str, Effort] = field(default_factory=dict)
+    due_step: int = 0
+    arrivals: dict[str, Arrival] = field(default_factory=dict)
+    votes: list[str] = field(default_factory=list)
+    roster: dict[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def from_log(cls, log: bytes, start: "Job | None" = None) -> "Job":
+        """Return the job that results from the events in `log`, one per line. Other lines are ignored.
+
+        `start` is the job before those events. Default: none has been started.
+        """
+        job = start or cls()
+        for line in log.splitlines():
+            with suppress(ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RecursionError):
+                job = job.apply(json.loads(line))
+        return job
+
+    def to_log(self) -> bytes:
+        """Return a log of a single snapshot event, from which `from_log` restores this job."""
+        return encode({"kind": "snapshot", "job": self.to_json()})
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the job's fields as a JSON-serializable dictionary."""
+        return dict(vars(self))
+
+    def list_absent(self) -> list[str]:
+        """Return the IDs of the member sites that are not yet ready for the current synchronization."""
+        return [member for member in self.members if member not in self.arrivals]
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the job has completed rounds that would be lost if it began again from untrained weights."""
+        return self.position.round > 0 and not (self.is_finished or self.is_fixed)
+
+    def get_setback(self, site: str) -> Setback:
+        """Return how often and why sites with the name of `site` have been removed since one completed a round."""
+        return self.setbacks.get(get_name(site), Setback())
+
+    def choose_sender(self, candidate: str) -> str:
+        """Return the member that should send the state to `candidate`, or "" if all are sending.
+
+        The first candidate gets the oldest that is free, and another after each failure of a link.
+        """
+        busy = {transfer.sender for transfer in self.transfers.values()}
+        free = [member for member in self.members if member not in busy]
+        setback = self.get_setback(candidate)
+        turn = [*self.candidates, candidate].index(candidate) + (setback.times if setback.is_link else 0)
+        return free[turn % len(free)] if free else ""
+
+    def apply(self, event: Event) -> "Job":
+        """Return the job after `event`."""
+        kind = event["kind"]
+        if kind == "snapshot":
+            return parse_job(event["job"])
+        if kind == "hello":
+            return replace(self, roster=self.roster | {str(event["site"]): str(event["id"])})
+        if kind == "forget":
+            site = event["site"]
+            job = replace(self, roster=_without(self.roster, site), candidates=_without(self.candidates, site))
+            return replace(job, transfers=_without(self.transfers, site))
+        if kind == "cancel":
+            sites = [site for site, transfer in self.transfers.items() if transfer.name == event["transfer"]]
+            return self._remove(dict.fromkeys(sites, str(event["reason"])), is_link=bool(event["is_link"]))
+        if kind in ("request", "admit"):
+            return self._apply_to_newcomer(event) if event["group"] == self.group else self
+        return self._apply_to_attempt(event) if event["attempt"] == self.attempt else self
+
+    def _apply_to_newcomer(self, event: Event) -> "Job":
+        site = str(event["site"])
+        if site in self.transfers or site in self.members:
+            return self
+        if event["kind"] == "request":
+            return replace(self, candidates=self.candidates | {site: _parse_link(event)})
+        sender = event["sender"]
+        is_free = sender in self.members and all(transfer.sender != sender for transfer in self.transfers.values())
+        if not (is_free and site in self.candidates and self._has_room(site, event["limit"] - len(self.transfers))):
+            return self
+        link = self.candidates[site]
+        round_trip = max(self.round_trip, link["round_trip"])
+        connections = max(self.connections, int(link["connections"]))
+        transfer = Transfer(str(event["transfer"]), sender, int(event["size"]), round_trip, connections)
+        return replace(self, transfers=self.transfers | {site: transfer}, candidates=_without(self.candidates, site))
+
+    def _apply_to_attempt(self, event: Event) -> "Job":
+        kind = event["kind"]
+        if kind == "arrive" and event["site"] in self.members:
+            arrivals = self.arrivals | {event["site"]: _parse_arrival(event["arrival"])}
+            return replace(self, arrivals=arrivals)._commit_if_complete()
+        if kind == "vote" and event["site"] in self.members:
+            return replace(self, votes=sorted({*self.votes, event["site"]}))._commit_if_complete()
+        if kind == "call" and event["site"] in self.arrivals:
+            return replace(self, due_step=self.arrivals[event["site"]].step)
+        if kind == "claim":
+            job = replace(parse_job(event["job"]), transfers={}, candidates={}, due_step=0)
+            return replace(job, roster=self.roster)._retry(event)
+        if kind == "resume":
+            return replace(self, expected=0)
+        if kind == "drop":
+            reasons = {member: str(event["sites"][member]) for member in self.members if member in event["sites"]}
+            is_link = bool(event.get("is_link"))
+            job = self._remove(reasons, is_link=is_link)
+            return replace(job, failures=0 if reasons or is_link else self.failures + 1)._retry(event)
+        if kind == "enter" and self._has_room(site := str(event["site"]), event["limit"]):
+            # The other candidates have yet to show that they reach the new member.
+            job = replace(self, members=[*self.members, site], candidates={})
+            return replace(job, transfers=_without(self.transfers, site))._retry(event)
+        return self
+
+    def _has_room(self, site: str, limit: int) -> bool:
+        return len(self.members) < limit and get_name(site) not in map(get_name, self.members)
+
+    def _remove(self, reasons: dict[str, str], *, is_link: bool) -> "Job":
+        """Return the job without the members and the receivers in `reasons`, and without their transfers."""
+        setbacks = dict(self.setbacks)
+        for site, reason in reasons.items():
+            times = setbacks.pop(get_name(site), Setback()).times
+            setbacks[get_name(site)] = Setback(times + 1, reason, is_link)
+        return replace(
+            self,
+            members=[member for member in self.members if member not in reasons],
+            transfers={site: each for site, each in self.transfers.items() if not reasons.keys() & {site, each.sender}},
+            setbacks=dict(list(setbacks.items())[-_MAX_SETBACKS:]),
+            dropped=self.dropped | reasons,
+        )
+
+    def _retry(self, event: Event) -> "Job":
+        """Return a copy of the job in which the current synchronization round starts over, because of the log `event`.
+
+        The new attempt takes the ID of `event`. It uses new connections, so that no message of the old attempt arrives.
+        """
+        link = _parse_link(event)
+        return replace(
+            self,
+            attempt=str(event["id"]),
+            group=str(event["id"]),
+            round_trip=max(self.round_trip, link["round_trip"]),
+            connections=max(self.connections, int(link["connections"])),
+            arrivals={},
+            votes=[],
+        )
+
+    def _commit_if_complete(self) -> "Job":
+        if self.list_absent() or len(self.votes) < len(self.members):
+            return self
+        arrivals = [self.arrivals[member] for member in self.members]
+        weights = weigh_updates(arrivals, self.norm)
+        accepted = [arrival for arrival, weight in zip(arrivals, weights, strict=True) if weight]
+        by_site = dict(zip(self.members, weights, strict=True))
+        last = Commit(
+            self.attempt, arrivals[0].step, by_site, self.dropped, {site: self.arrivals[site] for site in by_site}
+        )
+        contributions = {get_name(site): last.arrivals[site] for site, weight in by_site.items() if weight}
+        origin, number, history = self.position
+        digest = zlib.crc32(json.dumps(last).encode(), history % (1 << HASH_BITS))
+        is_finished = arrivals[0].phase == CLOSING
+        names = set(map(get_name, self.members))
+        return replace(
+            self,
+            attempt=f"{self.group}.{number + 1}",
+            position=Position(origin, number + 1, len(self.members) << HASH_BITS | digest),
+            members=[] if is_finished else self.members,
+            last=last,
+            is_finished=is_finished,
+            norm=remember_norm(self.norm, accepted),
+            expected=0,
+            awaited=[],
+            lost_rounds=0,
+            failures=0,
+            dropped={},
+            setbacks={name: setback for name, setback in self.setbacks.items() if name not in names},
+            transfers={} if is_finished else self.transfers,
+            efforts=self.efforts if is_finished else add_round(self.efforts, contributions),
+            due_step=0,
+            arrivals={},
+            votes=[],
+        )
+
+
+def encode(event: Event) -> bytes:
+    """Return `event` as one line of JSON, the form in which it is appended to the job's event log."""
+    return json.dumps(event, separators=(",", ":")).encode() + b"\n"
+
+
+def identify_event(event: Event) -> bytes:
+    """Return a key that is equal for an event and for its repetitions."""
+    return encode({name: value for name, value in event.items() if name not in _INCIDENTAL})
+
+
+def _without(entries: dict[str, Any], key: str) -> dict[str, Any]:
+    return {name: value for name, value in entries.items() if name != key}
+
+
+def _parse_link(event: Event) -> dict[str, float]:
+    return {name: float(event.get(name, 0)) for name in ("round_trip", "connections")}
+
+
+def _parse_arrival(values: list[Any]) -> Arrival:
+    step, phase, *numbers = values
+    return Arrival(int(step), int(phase), *map(float, numbers))
+
+
+def parse_commit(values: Sequence[Any]) -> Commit:
+    """Return the commit with these `values`, after a round trip through JSON."""
+    commit = Commit(*values)
+    return commit._replace(arrivals={site: _parse_arrival(list(each)) for site, each in commit.arrivals.items()})
+
+
+def parse_job(content: dict[str, Any]) -> Job:
+    """Return the job whose `Job.to_json` is `content`, after a round trip through JSON."""
+    job = Job(**content)
+    job.position = Position(*map(int, job.position))
+    job.last = job.last and parse_commit(job.last)
+    job.transfers = {site: Transfer(*values) for site, values in job.transfers.items()}
+    job.efforts = {name: Effort(*values) for name, values in job.efforts.items()}
+    job.setbacks = {name: Setback(*values) for name, values in job.setbacks.items()}
+    job.arrivals = {member: _parse_arrival(list(values)) for member, values in job.arrivals.items()}
+    return job

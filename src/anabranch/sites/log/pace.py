@@ -1,0 +1,114 @@
+"""The contribution of each site to a job, and the batch sizes with which all would take equally long."""
+
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from anabranch.sites.log.verdicts import Arrival
+
+_MAX_SITES = 64
+_TIMED_STEPS = 31
+_IMBALANCE = 1.15  # Steps vary by less than this without a cause.
+
+
+class StepClock:
+    """A record of the steps that a site has taken and skipped since it was at that many `steps`.
+
+    `read_waits` returns the seconds for which the site has waited for others so far.
+    """
+
+    def __init__(self, steps: int, read_waits: Callable[[], float]) -> None:
+        self._read_waits = read_waits
+        self._first = (steps, 0)
+        self._skipped = 0
+        self._marks = dict[object, tuple[int, int]]()
+        self._durations = deque[float](maxlen=_TIMED_STEPS)
+        self.restart()
+
+    def restart(self) -> None:
+        """Let the next step begin now."""
+        self._since = time.monotonic() - self._read_waits()
+
+    def count_step(self, *, is_skipped: bool) -> float:
+        """Count a step that has just ended, and return the seconds of the last one that was not skipped."""
+        began = self._since
+        self.restart()
+        if is_skipped:
+            self._skipped += 1
+        else:
+            self._durations.append(round(max(0.0, self._since - began), 6))
+        return self._durations[-1] if self._durations else 0.0
+
+    def end_round(self, fragment: object, steps: int) -> tuple[float, float]:
+        """Return the share of the steps since the last round of `fragment` that was taken, and the time of a step."""
+        earlier_steps, earlier_skipped = self._marks.get(fragment, self._first)
+        self._marks[fragment] = (steps, self._skipped)
+        share = 1 - (self._skipped - earlier_skipped) / max(1, steps - earlier_steps)
+        return share, statistics.median_low(self._durations or [0.0])
+
+
+class Effort(NamedTuple):
+    """The work of a site over some rounds.
+
+    `rounds` counts each round by the share of its steps that the site took, and `examples` and `seconds` sum that share
+    times the batch size and the time of a step. `batch` is the latest batch size, or 0 if it is not known.
+    """
+
+    rounds: float = 0.0
+    examples: float = 0.0
+    seconds: float = 0.0
+    batch: float = 0.0
+
+
+def add_round(efforts: Mapping[str, Effort], arrivals: Mapping[str, Arrival]) -> dict[str, Effort]:
+    """Return the `efforts` of the sites after a round with these `arrivals`. Both are by name."""
+    totals = {name: effort for name, effort in efforts.items() if name not in arrivals}
+    for name, arrival in arrivals.items():
+        rounds, examples, seconds, _ = efforts.get(name, Effort())
+        share = arrival.share
+        totals[name] = Effort(
+            rounds + share, examples + share * arrival.batch, seconds + share * arrival.step_seconds, arrival.batch
+        )
+    return dict(list(totals.items())[-_MAX_SITES:])
+
+
+def compute_shares(efforts: Mapping[str, Effort]) -> dict[str, float]:
+    """Return each site's share of all examples, or of all steps if a batch size is not known."""
+    has_batches = all(effort.batch for effort in efforts.values())
+    amounts = {name: effort.examples if has_batches else effort.rounds for name, effort in efforts.items()}
+    total = sum(amounts.values())
+    return {name: amount / total for name, amount in amounts.items()} if total > 0 else {}
+
+
+def suggest_batches(efforts: Mapping[str, Effort]) -> dict[str, int]:
+    """Return batch sizes with which each site's steps take as long as the fastest site's, or none if they do."""
+    if not all(1e-9 < x < 1e18 for effort in efforts.values() for x in effort):
+        return {}
+    rates = {name: effort.examples / effort.seconds for name, effort in efforts.items()}
+    times = {name: efforts[name].batch / rate for name, rate in rates.items()}
+    if not times or max(times.values()) < _IMBALANCE * min(times.values()):
+        return {}
+    seconds = times[max(rates, key=rates.__getitem__)]
+    batches = {name: max(1, round(rate * seconds)) for name, rate in sorted(rates.items())}
+    return {} if all(batch == efforts[name].batch for name, batch in batches.items()) else batches
+
+
+def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
+    """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none."""
+    efforts = dict[str, Effort]()
+    for entry in membership:
+        work = {name: entry["work"][name] for name in entry["contributors"]} if "work" in entry else {}
+        arrivals = {name: Arrival(0, 0, 1, share=x[0], batch=x[1], step_seconds=x[2]) for name, x in work.items()}
+        efforts = add_round(efforts, arrivals)
+    if len(shares := compute_shares(efforts)) < 2:
+        return ""
+    listed = ", ".join(f"{share:.0%} at {name}" for name, share in sorted(shares.items()))
+    return f"Shares of the {unit}: {listed}. {describe_batches(suggest_batches(efforts))}".strip()
+
+
+def describe_batches(batches: Mapping[str, int]) -> str:
+    """Return a sentence on the result of `suggest_batches`, or "" if that is empty."""
+    sizes = ", ".join(f"{batch:,} at {name}" for name, batch in batches.items())
+    return f"The sites' steps would take equally long with batches of {sizes}." if batches else ""

@@ -1,0 +1,570 @@
+"""The calls with which a site (a group of processes with one model copy) joins a job and synchronizes with others.
+
+The methods of `Membership` are collective over the site's processes.
+"""
+
+import hashlib
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+from torch.distributed import PrefixStore
+
+from anabranch.comm.base import Communicator, Op
+from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
+from anabranch.comm.torch.communicator import TorchCommunicator
+from anabranch.comm.torch.group import Rendezvous
+from anabranch.comm.torch.world import TorchSession
+from anabranch.errors import UsageError, flag
+from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
+from anabranch.sites.log.job import REGULAR, SITE_NAME, Commit, Job, Position, get_name, is_sharded
+from anabranch.sites.log.verdicts import Arrival
+from anabranch.sites.monitoring.progress import ProgressMeter
+from anabranch.sites.protocol.rounds import Committed, Proposal, Received, RoundProtocol
+from anabranch.sites.protocol.transfer import Replay, State
+from anabranch.sites.settings import SiteSettings
+from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
+from anabranch.sites.transport.relay.tokens import is_relay_address
+from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
+
+T = TypeVar("T")
+Record = dict[str, Any]
+Export = Callable[[], State]
+"""A function that finishes any round in flight, and returns what a newcomer needs."""
+
+_CHECK_SECONDS = 0.1
+_REPORT_SECONDS = 1.0
+_WARN_SECONDS = 60.0
+_STOP_SECONDS = 5.0
+_REFRESH_SECONDS = 0.05
+
+
+class Rejoined(Exception):
+    """An exception that tells a site (one copy of the model) that it has joined a running job and received its state.
+
+    The site must restart training from the step count `steps` and the state `tensors`.
+    """
+
+    def __init__(self, steps: int, tensors: dict[str, Tensor]) -> None:
+        super().__init__(f"This site continues from step {steps:,}.")
+        self.steps = steps
+        self.tensors = tensors
+
+
+class Hooks(NamedTuple):
+    """Callbacks that run while training is blocked, waiting for the other sites (machines or clusters) of the job.
+
+    `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop. `keep`
+    gets the step from which the site will continue. It writes a checkpoint that later ones do not delete, and returns
+    its path, or "" if it cannot.
+    """
+
+    save: Callable[[], None] = lambda: None
+    check_stop: Callable[[], None] = lambda: None
+    keep: Callable[[int], str] = lambda _: ""
+
+
+class Round(NamedTuple):
+    """A handle to one exchange of model updates between sites, which runs in a background thread.
+
+    `work` is the function that runs the exchange, and `future` receives its result. `proposal` describes the update
+    that this process contributes. If the job has already committed the round, `replay` has it instead.
+    """
+
+    work: Callable[[], Committed | Received | None]
+    proposal: Proposal
+    future: Future[Committed | Received | None]
+    replay: Replay | None = None
+
+
+def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
+    """Raise a `UsageError` if an option for multi-site training is invalid. None is always valid.
+
+    `name` is the name of this site, `min_replicas` is the number of sites below which training waits, and `deadline` is
+    the number of seconds to wait for a slow site.
+    """
+    if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
+        raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
+    if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
+        raise UsageError(f"{flag('min_replicas')} must be an integer of at least 1, got {min_replicas!r}.")
+    if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
+        raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
+
+
+def check_fixed_options(min_replicas: int | None, deadline: float | None, address: object = None) -> None:
+    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all.
+
+    `min_replicas`, the number of sites, must be set. `deadline`, the time to wait for a slow site, must be None. The
+    coordinator's `address` must not be that of a relay.
+    """
+    if is_relay_address(address):
+        raise UsageError(
+            "allreduce cannot run through the relay at an https:// address, since each step would cross it. Use "
+            "diloco, or a coordinator without keys in a private network."
+        )
+    if min_replicas is None:
+        raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
+    if deadline is not None:
+        raise UsageError(f"allreduce cannot leave out a slow site. Remove {flag('deadline')}, or use diloco.")
+
+
+class Membership:
+    """The interface through which a site joins a training job, synchronizes with the other sites, and admits new ones.
+
+    A site is a group of processes that trains one copy of the model. A round is one exchange of the sites' updates.
+
+    Args:
+        settings: The coordinator's address, the site's name and the job's options.
+        position: The identifier of the training state that the site starts with.
+        reduce: Function that reduces a CPU tensor over the processes of the site.
+        record: Function that receives each entry of the membership log. Default: append it to the attribute `log`.
+
+    Attributes:
+        log: The membership log: an entry for each round of this site, and for each of its admissions.
+        has_left: Whether the site has ended its training while the others continue.
+        is_left_out: Whether the site's update had no part in the last round, because it was not finite or too large.
+        is_following: Whether the site has received a state, and applies the later rounds before it becomes a member.
+        last: The last round that the site has applied.
+        waited: Seconds that training has waited for other sites.
+        progress: The meter through which training shows its loss and speed to those who watch the job.
+    """
+
+    def __init__(
+        self,
+        settings: SiteSettings,
+        position: Position,
+        reduce: Callable[[Tensor, Op], None],
+        record: Callable[[Record], None] | None = None,
+    ) -> None:
+        self.settings = settings
+        self.protocol = RoundProtocol(settings, position)
+        self.name = get_name(settings.site)
+        self.hooks = Hooks()
+        self.progress = ProgressMeter(self.protocol.client, self.protocol.meter)
+        self._members = [self.name]
+        self.has_left = False
+        self.is_left_out = False
+        self.is_following = False
+        self.last: Commit | None = None
+        self.waited = 0.0
+        self._replay: Replay | None = None
+        self._followed = position  # the last that a transfer has brought
+        self._is_late = False
+        self._has_deadline = settings.deadline is not None  # whether any member has one
+        self._refreshed_at = 0.0
+        self.log: list[Record] = []
+        self._reduce = reduce
+        self._record = record or self.log.append
+        self._blocked_since: float | None = None
+        self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
+        self._has_entered = False
+        self._system = settings.system
+
+    @property
+    def members(self) -> list[str]:
+        """The names of the sites in the training job, in the order in which they joined.
+
+        If this site has several processes, the list changes only when the sites synchronize, so that all of its
+        processes see the same list.
+        """
+        job = self.protocol.client.job
+        is_current = job and self.settings.site_size == 1 and not self.has_left and self.settings.site in job.members
+        return [get_name(member) for member in job.members] if job and is_current else self._members
+
+    def close(self) -> None:
+        """Leave the training job and close this process's connections, without waiting for any other process."""
+        self.protocol.close()
+
+    def max_over_site(self, *numbers: int) -> list[int]:
+        """Return the maximum of each of the `numbers` over all processes of this site."""
+        self._reduce(values := torch.tensor(numbers, dtype=torch.int64, device="cpu"), "max")
+        return values.tolist()
+
+    def sum_over_site(self, *numbers: float) -> list[float]:
+        """Return the sum of each of the `numbers` over all processes of this site."""
+        self._reduce(values := torch.tensor(numbers, dtype=torch.float64, device="cpu"), "sum")
+        return values.tolist()
+
+    def join_copies(self, x: Tensor) -> None:
+        """Complete the flat CPU tensor `x`, if each process of the site holds the model, and has filled in its cells.
+
+        The rest of `x` must be zero.
+        """
+        if self.settings.site_size > 1 and not is_sharded(self.settings.site) and x.numel():
+            self._reduce(x.view(torch.uint8), "sum")  # A sum of numbers would lose the sign of a zero.
+
+    def find_due_step(self) -> int:
+        """Return the step up to which this site should skip, because others wait for it there, or 0. Call it often."""
+        settings = self.settings
+        client = self.protocol.client
+        # The processes of a site must agree, which costs a collective in each step.
+        if self.has_left or not (self._is_late or self._has_deadline or settings.site_size == 1):
+            return 0
+        if (self._is_late or self._has_deadline) and self._system.now() > self._refreshed_at:
+            self._refreshed_at = self._system.now() + _REFRESH_SECONDS
+            client.refresh()
+        steps = [0]
+        if (job := client.job) and settings.site in job.members:
+            steps = [job.due_step, *(arrival.step for arrival in job.arrivals.values() if self._is_late)]
+        step = max(steps) if settings.site_size == 1 else self.max_over_site(max(steps))[0]
+        if step:
+            client.update_status(skips_to=step)
+        return step
+
+    def enter(self, export: Export, *, is_provisional: bool = False) -> int:
+        """Wait until this site is a member of the job and the job has enough sites to train.
+
+        Sites that ask to join meanwhile are admitted, and are sent the step count and tensors that `export` returns.
+        Raise `Rejoined` if this site has itself received the job's training state, which replaces its own. If
+        the job has committed more rounds since, return the step of the next, which the site must first apply without
+        training. Otherwise return 0.
+
+        With `is_provisional`, the caller may still load a saved state. The site then does not wait for another that
+        has one, and `confirm_entry` must be called when it begins to train.
+        """
+        began = self._system.now()
+        protocol = self.protocol
+        admission = protocol.admission
+        protocol.client.update_status(is_provisional=is_provisional)
+        if replay := self._find_replay():
+            return replay.commit.step
+        cancelled = self._system.make_event()
+        received = None
+        while True:
+            job = self._await(
+                partial(protocol.wait_for_admission, cancelled), cancel=cancelled.set if is_provisional else None
+            )
+            if cancelled.is_set() or job is None:
+                return 0
+            if isinstance(job, Received):
+                raise self._accept(job)
+            current = admission.list_current(job)
+            # A provisional site must not wait for a member that is itself about to load its state.
+            missing = self.settings.min_replicas - len(job.members if is_provisional else current)
+            awaits_state = missing <= 0 and not is_provisional and admission.awaits_newer_state(job, current)
+            missing, is_awaiting = self.max_over_site(max(missing, 0), awaits_state)
+            self.admit(export, is_idle=True)
+            protocol.report_missing_sites(job, missing, awaits_state=bool(is_awaiting))
+            if not (missing or is_awaiting):
+                break
+            self._handle_wait(is_blocked=True, may_stop=True, saves=False)
+            if received != (received := protocol.list_received(job)):
+                began = self._system.now()
+            protocol.check_timeout(self._system.now() - began)
+            protocol.client.wait(job, _CHECK_SECONDS)
+        self._blocked_since = None
+        self._show_warnings()
+        self._members = list(dict.fromkeys([*map(get_name, job.members), *self._members]))
+        if not self._has_entered:
+            self._has_entered = True
+            self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
+        return 0
+
+    def confirm_entry(self, export: Export) -> None:
+        """Complete a provisional `enter`, now that the site has the state with which it will train."""
+        client = self.protocol.client
+        client.update_status(is_provisional=False)
+        job = client.job
+        is_member = job is not None and self.settings.site in job.members and job.position == self.protocol.position
+        if self.max_over_site(not is_member or bool(job and job.expected)) == [1]:
+            self.enter(export)
+
+    def start_round(self, proposal: Proposal) -> Round:
+        """Start a synchronization round with the other sites in a background thread, and return a handle to it.
+
+        `proposal` describes this process's update and has the function that exchanges it.
+        """
+        if replay := self._find_replay():
+            if (replay.commit.step, REGULAR) == proposal.arrival[:2]:
+                return Round(lambda: None, proposal, Future(), replay)
+            self._stop_following()
+        work = (lambda: None) if self.has_left else partial(self.protocol.run_round, proposal)
+        return Round(work, proposal, self._system.start(work))
+
+    def finish_round(self, pending: Round) -> tuple[Any, float]:
+        """Wait for `pending`, a background exchange of updates between sites, and return (result, mean weight).
+
+        The result is what the exchange function returned, or the `Replay`. Each site's update counts in the average
+        with a weight, and the second value is the mean of those weights.
+
+        Raises:
+            Rejoined: The other sites continued without this one, which has since rejoined and received their state.
+        """
+        if replay := pending.replay:
+            self._replay = None
+            self.last = replay.commit
+            self.is_left_out = False
+            self.protocol.use_message(Job(position=replay.position))
+            self._followed = replay.position
+            return replay, _compute_mean_weight(replay.commit)
+        before = self.protocol.position
+        began = self._system.now()
+        outcome = self._await(pending.work, pending.future)
+        self._blocked_since = None
+        if isinstance(outcome, Received):
+            raise self._accept(outcome)
+        sites = [self.settings.site, *(outcome.job.members if outcome else ())]
+        statuses = [self.protocol.client.get_heartbeat(site).status for site in sites]
+        has_deadline = self.settings.deadline is not None or any(status.get("has_deadline") for status in statuses)
+        has_missed, self._has_deadline = map(bool, self.max_over_site(outcome is None, has_deadline))
+        if has_missed or outcome is None:
+            if not self.has_left:
+                self._warn(
+                    f"The other sites did not end their training with {self.name}, so its weights differ from theirs."
+                )
+            self.has_left = True
+            self.protocol.client.update_status(finished=True)
+            self._members = [self.name]
+            self.last = None
+            weight = pending.proposal.arrival.weight
+            self.is_left_out = not weight
+            return pending.proposal.exchange(None, weight), weight
+        job = outcome.job
+        last = outcome.job.last
+        assert last is not None
+        self.protocol.admission.adopt(job, has_contributed=True)
+        self.progress.end_round(job.position.round)
+        self.last = last
+        self._is_late = False
+        rejected = [member for member, weight in last.weights.items() if not weight and last.arrivals[member].share]
+        self.is_left_out = self.settings.site in rejected
+        members = [get_name(member) for member in last.weights]
+        dropped = {get_name(member): reason for member, reason in last.dropped.items() if member not in last.weights}
+        contributors = [get_name(member) for member, weight in last.weights.items() if weight]
+        for name in sorted(set(members) - set(self._members)):
+            self._report(f"Site {name} has joined.")
+        left_out = dict.fromkeys(map(get_name, rejected), "that is not finite or far too large")
+        for name, reason in (dropped | left_out).items():
+            self._warn(f"The round at step {last.step:,} has no update from the site {name}, because {reason}.")
+        self._members = members
+        if job.is_finished:
+            self.protocol.wait_for_members_to_finish(list(last.weights))
+        elif pending.proposal.length:
+            entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": dropped}
+            work = {get_name(site): [x.share, x.batch, x.step_seconds] for site, x in last.arrivals.items()}
+            self._log("round", **entry, work=work, parent=before.history, waited=round(self._system.now() - began, 3))
+        return outcome.result, _compute_mean_weight(last)
+
+    def admit(self, export: Export, *, is_idle: bool = False) -> None:
+        """Begin to send the training state that `export` returns to a site that waits to join the job, if any.
+
+        One member does this for each newcomer, and on the others the call does nothing. `is_idle` tells that this site
+        is not training, so that it takes any newcomer.
+        """
+        protocol = self.protocol
+        if self.has_left or not self._broadcast_in_site(bool(protocol.choose_newcomer(is_idle=is_idle)))[0]:
+            return
+        began = self._system.now()
+        state = export()
+        job = protocol.client.job
+        newcomer = protocol.choose_newcomer(is_idle=is_idle) if job and job.position == protocol.position else ""
+        token, _, receiver = self._share_text(f"{self._system.make_token()} {newcomer}").partition(" ")
+        if receiver:
+            start = protocol.prepare_feed(f"transfer {token}", receiver, state)
+            self.max_over_site(0)  # All processes have their copies before the newcomer waits for them.
+            start()
+        self.waited += self._system.now() - began
+
+    @contextmanager
+    def connect_fixed(self, export: Export) -> Iterator[Communicator]:
+        """Wait until `min_replicas` sites have joined the job, and yield a communicator with one rank per site.
+
+        The ranks follow the order of the sites' names. `export` returns the training state to send to sites that join
+        during the wait. No site may leave or join afterwards.
+        """
+        settings = self.settings
+        assert isinstance(settings.coordinator, Coordinator)  # `check_fixed_options` has refused a relay.
+        members = list[str]()
+        while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
+            self.enter(export)
+            self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda *_: None)))
+            members = sorted(self._members)
+        self._members = members
+        timeout = read_join_seconds()
+        key = hashlib.sha256(f"{self.protocol.position} {settings.site_rank}".encode()).hexdigest()
+        store = PrefixStore(key, settings.coordinator.connect(timeout))
+        comm = TorchCommunicator.connect(
+            Rendezvous(store, members.index(self.name), len(members), self.protocol.address, timeout)
+        )
+        with sharing_errors(TorchSession(comm), load_backend("torch")):
+            yield comm
+
+    def _find_replay(self) -> Replay | None:
+        """Return the next round that this site must apply to catch up with the job, or None if it follows none."""
+        if self.is_following and self.protocol.position != self._followed:  # A saved state was loaded meanwhile.
+            self._stop_following()
+        if self.is_following and self._replay is None:
+            replay = self._await(self.protocol.wait_for_replay)
+            has_ended, is_late = self.max_over_site(replay is None, self.protocol.is_late)
+            self._replay = replay
+            self._is_late = bool(is_late)
+            if has_ended:
+                self._stop_following()
+        return self._replay
+
+    def _stop_following(self) -> None:
+        self.is_following = False
+        self._replay = None
+        self.protocol.stop_receiving()
+
+    def _share_text(self, text: str) -> str:
+        """Return the `text` of the site's first process, on all of its processes."""
+        [length] = self._broadcast_in_site(len(text))
+        return "".join(map(chr, self._broadcast_in_site(*map(ord, text[:length].ljust(length))))) if length else ""
+
+    def _broadcast_in_site(self, *numbers: int) -> list[int]:
+        """Return the `numbers` of the site's first process, on all of its processes."""
+        values = torch.tensor(numbers, device="cpu").long()
+        if self.settings.site_rank != 0:
+            values.zero_()
+        self._reduce(values, "sum")
+        return values.tolist()
+
+    def _await(
+        self, work: Callable[[], T], future: Future[T] | None = None, cancel: Callable[[], None] | None = None
+    ) -> T:
+        """Run `work` in the background, and return its result once all processes of the site have one.
+
+        If `work` is already running, pass its `future`. `cancel` is called to end it if the site would otherwise wait
+        for another site's checkpoint.
+        """
+        future = future or self._system.start(work)
+        began = self._system.now()
+        protocol = self.protocol
+        admission = protocol.admission
+        while True:
+            self._system.wait([future], _CHECK_SECONDS)
+            is_done = future.done()
+            outcome = future.result() if is_done else None  # An error reaches the other processes as any other does.
+            has_state = isinstance(outcome, Received)
+            missing_round = admission.missing_round
+            job = protocol.client.job
+            # Members that wait for a newer state within a round admit nobody, so this site must first load its own.
+            is_awaited = bool(admission.is_outside and job and job.expected and job.arrivals)
+            flags = [True, admission.is_outside, missing_round > 0 or is_awaited, bool(protocol.waiting_for)]
+            is_long = self._system.now() - began > _STOP_SECONDS
+            is_running, is_outside, lacks_state, is_blocked, may_stop, any_state, any_other = self.max_over_site(
+                *(flag and not is_done for flag in flags), is_long, has_state, is_done and not has_state
+            )
+            if not (is_running or (any_state and any_other)):
+                self.waited += self._system.now() - began
+                self._show_warnings()
+                return future.result()
+            if lacks_state and cancel:
+                cancel()
+                continue
+            if missing_round:
+                admission.warn_untrained(missing_round)
+            # If another process has missed the outcome, the site must do without it.
+            is_stale = isinstance(outcome, Received) and (any_other or protocol.has_lost(outcome))
+            if is_stale or (is_done and is_outside and not has_state):
+                future = self._system.start(work)
+            self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)
+
+    def _handle_wait(self, *, is_blocked: bool, may_stop: bool, saves: bool) -> None:
+        """Report a long wait for other sites to the user, and check for a stop signal. Call this regularly in a wait.
+
+        `is_blocked` tells whether training cannot continue, for example because sites are missing. If that lasts, it is
+        logged once, and with `saves` a checkpoint is written. A warning follows later. Stop signals are checked only if
+        `is_blocked` or `may_stop` is true.
+        """
+        self._show_warnings()
+        if not is_blocked:
+            self._blocked_since = None
+        elif self._blocked_since is None:
+            self._blocked_since = self._system.now()
+            self._wait_level = 0
+        seconds = 0.0 if self._blocked_since is None else self._system.now() - self._blocked_since
+        [level] = self._broadcast_in_site((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
+        if level > self._wait_level:
+            self._wait_level = level
+            missing = self.protocol.waiting_for or "the other sites"
+            if level == 1:
+                self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
+                if self.protocol.client.status.get("missing"):
+                    least = format_count(self.settings.min_replicas, "site")
+                    self._report(f"The job needs {least} (--min-sites, or min_sites in Python).")
+                if saves:
+                    self.hooks.save()
+            else:
+                limit = f"After {read_join_seconds():,.0f} s without progress, this is an error ({JOIN_SECONDS})."
+                self._warn(f"Still waiting for {missing}. {limit}")
+        if is_blocked or may_stop:
+            self.hooks.check_stop()
+
+    def _accept(self, received: Received) -> Rejoined:
+        job = received.job
+        client = self.protocol.client
+        sender = get_name(received.sender)
+        steps, tensors, spans = received.state
+        for name in spans:
+            self.join_copies(tensors[name])
+        text = f"Site {self.name} has joined at step {steps:,}, with the state of {sender}."
+        if self.max_over_site(self.protocol.admission.is_displaced_by(job)) == [1]:
+            path = self.hooks.keep(steps)
+            location = f" It is kept in {path}." if path else ""
+            rounds = self.protocol.position.round
+            self._warn(
+                f"The job has continued from another state than this site's of round {rounds:,}.{location} {text}"
+            )
+        elif self._has_entered and client.longest_pause > client.timeout:
+            self._warn(
+                f"A round continued without this site, which was frozen or held Python's interpreter lock for "
+                f"{client.longest_pause:.0f} s. To allow that, raise {HEARTBEAT_SECONDS}. {text}"
+            )
+        elif self._has_entered and not client.status.get("is_provisional"):
+            self._warn(f"A round continued without this site. {text}")
+        else:
+            self._report(text)
+        client.longest_pause = 0.0
+        self.protocol.use_message(job)
+        client.update_status(step=steps)
+        self.is_following = True
+        self._followed = job.position
+        self._replay = None
+        self._has_entered = True
+        self._blocked_since = None
+        self._members = [*(name for name in map(get_name, job.members) if name != self.name), self.name]
+        self._log("join", step=steps, source=sender, seconds=round(received.seconds, 3))
+        return Rejoined(steps, dict(tensors))
+
+    def _describe_departures(self) -> list[str]:
+        """Return one sentence for each site that was removed since the last synchronization and has not rejoined."""
+        if (job := self.protocol.client.job) is None:
+            return []
+        present = {self.name, *map(get_name, job.members)}
+        reasons = {get_name(member): reason for member, reason in job.dropped.items()}
+        return [f"Site {name} has left, because {reason}." for name, reason in reasons.items() if name not in present]
+
+    def _describe_others(self) -> str:
+        return format_name_list([name for name in self._members if name != self.name]) or "no other site"
+
+    def _show_warnings(self) -> None:
+        admission = self.protocol.admission
+        if self.protocol.client.has_older_sites:
+            admission.warn("release", True, OLDER_SITES)
+        while admission.warnings:
+            self._warn(admission.warnings.popleft())
+
+    def _warn(self, text: str) -> None:
+        if self.settings.site_rank == 0:
+            notice(escape_unprintable(text))
+
+    def _report(self, text: str) -> None:
+        if self.settings.site_rank == 0:
+            logger.info(escape_unprintable(text))
+
+    def _log(self, kind: str, **entry: object) -> None:
+        _, number, history = self.protocol.position
+        self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})
+
+
+def _compute_mean_weight(commit: Commit) -> float:
+    return sum(commit.weights.values()) / len(commit.weights)

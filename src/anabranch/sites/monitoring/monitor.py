@@ -1,0 +1,247 @@
+"""The status of a job for those who watch it: what each site does, the loss by round, and why sites were dropped.
+
+The status is plain JSON, which the coordinator serves and `anabranch status` prints. Its names and reasons come from
+the sites, so whoever shows them must escape them.
+"""
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.job import Job, get_name, list_processes
+from anabranch.sites.log.pace import compute_shares, suggest_batches
+from anabranch.utils.formatting import format_bit_rate, format_count, format_name_list, format_throughput
+
+Status = dict[str, Any]
+
+STATUS_FORMAT = 1
+LOST = "has left or failed"
+WITHOUT_TOKEN = "was revoked"
+REVOKED = "its token was revoked"  # the reason for such a site's drop
+
+_LONG_WAIT_SECONDS = 2.0
+_MAX_LOSSES = 512
+_MAX_DROPS = 20
+_MAX_LOST = 64
+
+
+class JobMonitor:
+    """An observer of a job, which remembers what the job itself forgets after a round."""
+
+    def __init__(self) -> None:
+        self._job = Job()
+        self._waits_since = 0.0
+        self._members = set[str]()
+        self._lost = list[str]()
+        self._drops = deque[dict[str, Any]](maxlen=_MAX_DROPS)
+        self._known_drops = set[tuple[str, int]]()
+        self._losses = dict[int, dict[str, float]]()
+        self._stride = 1
+
+    def observe(self, job: Job, heartbeats: Mapping[str, Heartbeat], departed: Collection[str] = ()) -> Status:
+        """Take note of the present `job` and of the `heartbeats` of all its processes, and return its status.
+
+        `departed` has the IDs of the members that are known to have gone, although the job still lists them.
+        """
+        self.follow(job)
+        members = [site for site in job.members if site not in departed]
+        is_held_up = time.monotonic() - self._waits_since > _LONG_WAIT_SECONDS
+        rows = [
+            row
+            for site in dict.fromkeys([*job.members, *job.roster])
+            if (row := _describe_site(job, site, heartbeats, is_held_up=is_held_up, has_departed=site in departed))
+        ]
+        names = {row["name"] for row in rows}
+        self._lost = [name for name in self._lost[-_MAX_LOST:] if name not in names and not job.is_finished]
+        reasons = {drop["site"]: drop["reason"] for drop in self._drops}
+        for name in sorted(self._lost):
+            state = WITHOUT_TOKEN if reasons.get(name) == REVOKED else LOST
+            rows.append(_make_row(name, state, [Heartbeat()], is_member=False))
+        shares = compute_shares(job.efforts)
+        rows = [row | {"share": _to_number(shares.get(row["name"]))} for row in rows]
+        present = {name: effort for name, effort in job.efforts.items() if name in self._members or job.is_finished}
+        for site in {*job.members, *(job.last.weights if job.last else ())}:
+            self._note_loss(site, heartbeats.get(f"{site}#0", Heartbeat()).status.get("round_loss"))
+        return {
+            "format": STATUS_FORMAT,
+            "time": round(time.time(), 3),
+            "state": _describe_job(job, members),
+            "round": job.position.round,
+            "generation": job.position.generation,
+            "step": job.last.step if job.last else None,
+            "total_steps": _find_total_steps(job, heartbeats),
+            "members": len(members),
+            "sites": rows,
+            "balanced_batches": suggest_batches(present),
+            "losses": [
+                {"round": number, "loss": statistics.fmean(losses.values())}
+                for number, losses in sorted(self._losses.items())
+            ],
+            "drops": list(self._drops),
+        }
+
+    def follow(self, job: Job) -> None:
+        """Take note of a change of the `job`, which may be undone before the next call of `observe`."""
+        earlier = self._job
+        self._job = job
+        if job.attempt != earlier.attempt or not job.arrivals:
+            self._waits_since = time.monotonic()
+        if not job.attempt:
+            return
+        if job.position.job_id != earlier.position.job_id:
+            self._losses = {}
+            self._stride = 1
+        if job.position.round < earlier.position.round:
+            self._losses = {number: losses for number, losses in self._losses.items() if number <= job.position.round}
+        # A drop counts only once, because a site that has returned has no row for a moment while it is admitted.
+        drops = {(site, job.position.round): why for site, why in (job.last.dropped if job.last else {}).items()}
+        drops |= {(site, job.position.round + 1): why for site, why in job.dropped.items()}
+        new = [
+            _make_drop(get_name(site), reason, number)
+            for (site, number), reason in drops.items()
+            if (site, number) not in self._known_drops
+        ]
+        self._known_drops = set(drops)
+        if not earlier.attempt:  # Of the sites that were lost before this observer began, only the reason is known.
+            older = sorted(job.setbacks.keys() - {drop["site"] for drop in new})
+            new = [_make_drop(name, job.setbacks[name].reason, None) for name in older] + new
+        self._drops.extend(new)
+        members = set(map(get_name, job.members))
+        self._lost = list(dict.fromkeys([*self._lost, *(self._members - members), *(drop["site"] for drop in new)]))
+        self._members = members
+
+    def _note_loss(self, site: str, entry: object) -> None:
+        """Record the `entry` [round, loss] from the heartbeat of `site`. A long job keeps only every Nth round."""
+        if not (isinstance(entry, list) and len(entry) == 2 and type(entry[0]) is int):
+            return
+        number = entry[0]
+        loss = _to_number(entry[1])
+        if loss is None or not 0 < number <= self._job.position.round:
+            return
+        self._losses.setdefault(number, {})[get_name(site)] = loss
+        if len(self._losses) > _MAX_LOSSES:
+            self._stride *= 2
+        newest = max(self._losses)
+        buckets = {(each - 1) // self._stride: each for each in sorted(self._losses, reverse=True)}
+        sampled = {*buckets.values(), newest}
+        self._losses = {each: losses for each, losses in self._losses.items() if each in sampled}
+
+
+def _make_drop(name: str, reason: str, number: int | None) -> dict[str, Any]:
+    return {"site": name, "round": number, "time": None if number is None else round(time.time(), 3), "reason": reason}
+
+
+def _find_total_steps(job: Job, heartbeats: Mapping[str, Heartbeat]) -> float | None:
+    """Return the step at which the job will end, or None if no member has reported it, as in a user's own loop."""
+    statuses = [heartbeats.get(f"{site}#0", Heartbeat()).status for site in job.members]
+    return max(filter(None, (_to_number(status.get("total_steps")) for status in statuses)), default=None)
+
+
+def _describe_job(job: Job, members: Collection[str]) -> str:
+    if job.is_finished:
+        return "finished"
+    if members:
+        return "running"
+    return "stopped" if job.attempt else "not started"
+
+
+def _describe_site(
+    job: Job, site: str, heartbeats: Mapping[str, Heartbeat], *, is_held_up: bool, has_departed: bool
+) -> dict[str, Any] | None:
+    """Return the row of `site`, or None for an outsider that does not wait. `is_held_up` tells that a round is slow."""
+    of_site = [heartbeats.get(process, Heartbeat()) for process in list_processes(site)]
+    status = of_site[0].status
+    is_silent = max(heartbeat.silence for heartbeat in of_site) > _LONG_WAIT_SECONDS
+    absent = job.list_absent()
+    if has_departed:
+        state = LOST
+    elif site in job.transfers and not is_silent:
+        state = f"receives the state of {get_name(job.transfers[site].sender)}"
+    elif site not in job.members:
+        if is_silent or not status.get("waits"):
+            return None
+        state = _describe_outsider(job, of_site[0])
+    elif is_silent:
+        state = "silent"
+    elif missing := _to_number(status.get("missing")):
+        state = f"waits for {missing:.0f} more to join"
+    elif is_held_up and site not in absent:
+        state = f"waits for {format_name_list([*map(get_name, absent)])}" if absent else "exchanges"
+    else:
+        state = "trains"
+    return _make_row(get_name(site), state, of_site, is_member=site in job.members and not has_departed)
+
+
+def _describe_outsider(job: Job, heartbeat: Heartbeat) -> str:
+    if not job.members:
+        return "waits for a site with a checkpoint"
+    misses = heartbeat.status.get("misses")
+    if isinstance(misses, dict) and (missed := [get_name(site) for site in misses if site in job.members]):
+        return f"cannot reach {format_name_list(missed)}"
+    return "waits to be admitted"
+
+
+def _make_row(name: str, state: str, heartbeats: list[Heartbeat], *, is_member: bool) -> dict[str, Any]:
+    """Return the row of a site, given the `heartbeats` of its processes."""
+    status = heartbeats[0].status
+    rates = [_to_number(heartbeat.status.get("link_bytes_per_second")) for heartbeat in heartbeats]
+    speeds = {key: _to_number(status.get(key)) for key in ("examples_per_second", "tokens_per_second")}
+    # A site measures its speed only when it takes a step.
+    has_expired = (_to_number(status.get("time")) or 0) > (_to_number(status.get("speed_expires")) or math.inf)
+    is_idle = not is_member or state == "silent" or bool(status.get("missing"))
+    if has_expired or is_idle:
+        speeds = {key: speed and 0.0 for key, speed in speeds.items()}
+    return {
+        "name": name,
+        "state": state,
+        "is_member": is_member,
+        **{key: _to_number(status.get(key)) for key in ("step", "loss")},
+        **speeds,
+        "link_bytes_per_second": sum(filter(None, rates)) or None,
+    }
+
+
+def _to_number(value: object) -> float | None:
+    """Return `value` if it is a number that can be shown and added safely, which excludes NaN."""
+    return value if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 1e100 else None
+
+
+def format_title(status: Status) -> str:
+    """Return the state of a job in a few words, such as "round 12, 2 sites, step 120 of 200"."""
+    if status["state"] == "not started":
+        return "no job has started"
+    if status["state"] == "finished" and status["step"] is not None:
+        return f"finished at step {status['step']:,}"
+    title = f"round {status['round']:,}, {format_count(status['members'], 'site')}"
+    if total := status.get("total_steps"):
+        step = max(site["step"] or 0 for site in status["sites"])
+        title += f", step {step:,.0f} of {total:,.0f}"
+    return title
+
+
+def tabulate_sites(status: Status) -> list[list[str]]:
+    """Return a header and a row of text for each site: its name, step, loss, speed, share, link and state."""
+    sites = status["sites"]
+    known = {key for site in sites for key, value in site.items() if value is not None}
+    unit = "examples" if "examples_per_second" in known and "tokens_per_second" not in known else "tokens"
+    rows = [["site", "step", "loss", f"{unit}/s", "share", "link", "state"]]
+    for site in sites:
+        figures = [
+            (site["step"], "{:,.0f}".format),
+            (site["loss"], "{:.4g}".format),
+            (site[f"{unit}_per_second"], format_throughput),
+            (site["share"], "{:.0%}".format),
+            (site["link_bytes_per_second"], format_bit_rate),
+        ]
+        rows.append([site["name"], *("-" if value is None else show(value) for value, show in figures), site["state"]])
+    return rows
+
+
+def format_drop(drop: Mapping[str, Any]) -> str:
+    """Return a sentence on one entry of the "drops" of a status."""
+    moment = "" if drop["round"] is None else f" in round {drop['round']:,}"
+    return f"Site {drop['site']} was dropped{moment}, because {drop['reason']}."

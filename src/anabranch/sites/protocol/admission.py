@@ -1,0 +1,497 @@
+"""The decisions by which a process starts, resumes, restores or joins a job, without harming what has been trained.
+
+- A site with untrained weights never starts a job while the store or a live site knows of a completed round.
+- Only a state with the same shared settings and more rounds replaces that of a job with members. A higher generation
+  counts as more rounds, and may also bring other settings to a job without members.
+- A job without members continues from a saved state, but trains only once the other sites had time to return.
+- A site asks for admission only when it and every member reach each other, and ever more rarely if it keeps failing.
+
+Like the rounds in `rounds.py`, these methods read the latest state of the job and post what is missing from it.
+"""
+
+import math
+from collections import deque
+from dataclasses import replace
+from typing import Literal
+
+from anabranch.comm.long_link import read_connections
+from anabranch.comm.processes import read_join_seconds
+from anabranch.errors import CommunicationError, JobFinished, UsageError
+from anabranch.sites.log.job import TOO_SLOW, Job, Position, get_name
+from anabranch.sites.settings import SiteSettings
+from anabranch.sites.transport.base import BasePeers
+from anabranch.utils.formatting import format_count
+
+Place = Literal["member", "pending", "outside"]
+"""A site's standing in a job. It is "pending" while it is being decided, and "outside" while the site must wait."""
+
+GRACE_TIMEOUTS = 3
+"""The number of heartbeat timeouts for which a resumed job waits for sites that may hold a newer state."""
+
+_SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordinator within this time.
+_UNREACHABLE_TIMEOUTS = 6
+_MAX_BACKOFF_TIMEOUTS = 30
+_MAX_LINK_SETBACKS = 3
+_CONNECTION = "a connection to the site"
+_CHECKPOINT = "a site with a checkpoint"
+_OTHER_STATE = "it holds another state"
+_NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
+
+
+class Admission:
+    """One process's standing in a job across sites, and its requests to become a member.
+
+    `position` identifies the training state that the site holds, and `peers` are its links to the other sites.
+
+    Attributes:
+        is_outside: Whether the site has to wait before it can be a member.
+        missing_round: The round that the job has reached, if this untrained site waits for its state, and else 0.
+        waiting_for: A phrase for messages that names what the site waits for, or "".
+        warnings: Sentences for the user, which the training thread removes and shows.
+    """
+
+    def __init__(self, settings: SiteSettings, position: Position, peers: BasePeers) -> None:
+        self.is_outside = False
+        self.missing_round = 0
+        self.waiting_for = ""
+        self.warnings = deque[str]()
+        self._settings = settings
+        self._site = settings.site
+        self._peers = peers
+        self._client = peers.client
+        self._limit = read_join_seconds()
+        self._connections = read_connections() or 0
+        self._position = position
+        self._is_saved_state = False
+        self._has_contributed = False
+        self._trained_lineage = ""  # that of the job in which the site has trained its present state
+        self._held: Job | None = None  # the job whose state the site holds as a member
+        self._seen: Job | None = None  # the last unfinished job in the store
+        self._finished: Job | None = None  # the site's own job, once that has finished
+        self._later_round = 0  # the latest that another site with these settings has been seen to hold
+        self._fewest_setbacks = math.inf
+        self._timers = dict[str, tuple[object, float]]()
+        self._warned = dict[str, object]()
+        self._client.update_status(settings=settings.digest, position=position)
+
+    # The site's state.
+
+    @property
+    def position(self) -> Position:
+        """The identifier of the training state that the site holds."""
+        return self._position
+
+    def restore(self, position: Position) -> None:
+        """Record that the site has loaded a saved state with the identifier `position`."""
+        if position != self._position:
+            self._is_saved_state = True
+            self._trained_lineage = ""
+            self._position = position
+            self._held = None
+            self._client.update_status(position=position, is_trained=position.round > 0)
+
+    def adopt(self, job: Job, *, has_contributed: bool) -> None:
+        """Record that the site holds the state of `job`, by a round to which it `has_contributed` or by a transfer."""
+        self._position = job.position
+        self._is_saved_state = False
+        self._has_contributed |= has_contributed
+        self._trained_lineage = job.lineage if has_contributed else ""
+        self._client.update_status(position=job.position)
+        if has_contributed:
+            self._client.update_status(is_trained=True)
+
+    def hold(self, job: Job | None) -> None:
+        """Record that this process has the state of `job` as a member, so that it can restore `job` to the store."""
+        self._held = None if job and job.is_finished else job
+
+    def discard_unused(self) -> None:
+        """Forget the outcome of a round or a transfer that the site's other processes have missed."""
+        if self._held and self._held.position != self._position:
+            self._held = None
+
+    def is_displaced_by(self, job: Job) -> bool:
+        """Return whether the site has trained rounds that the state of `job` may not contain."""
+        position = self._position
+        is_outdated = position.job_id == job.position.job_id and position.generation < job.position.generation
+        return (is_outdated and position.round > 0) or self._trained_lineage not in ("", job.lineage)
+
+    # The store's state.
+
+    def defend(self) -> None:
+        """Put the job back into a store that has lost it, or that is behind this process. Call this regularly."""
+        job = self._client.job
+        if job is None or self._client.status.get("finished"):
+            return
+        self._observe(job)
+        newer = self._find_newer(job)
+        seconds = self._measure("behind", job.attempt if newer else None)
+        if newer and (self._settings.site_rank == 0 or seconds > _SETTLE_SECONDS):
+            self._client.post({"kind": "claim", "attempt": job.attempt, "job": newer.to_json(), **self._link})
+
+    def _observe(self, job: Job) -> None:
+        is_ours = job.settings_hash == self._settings.digest
+        if job.is_finished and self._seen and self._seen.position.origin == job.position.origin and is_ours:
+            self._finished = job
+        if job.attempt:
+            self._seen = None if job.is_finished else job
+        held = self._held
+        if held and is_ours and not held.position.is_after(job.position) and self._site not in job.members:
+            self._held = None
+
+    def _find_newer(self, job: Job) -> Job | None:
+        """Return the job with which this process should replace `job`, the one in the store, or None."""
+        held = self._held
+        if not job.attempt:
+            seen = self._seen
+            return held if held and (seen is None or held.position.is_after(seen.position)) else seen
+        if held is None:
+            return None
+        if job.settings_hash == held.settings_hash:
+            return held if held.position.is_after(job.position) else None
+        return None if job.members or job.has_progress else held
+
+    # Becoming a member.
+
+    def request(self, job: Job, *, is_ending: bool = False, has_caught_up: bool = False) -> Place:
+        """Ask for this site to become a member of `job` if it is not one, and return its standing.
+
+        A site whose training `is_ending` does not ask for another site's state. One that is receiving it asks only once
+        it `has_caught_up`.
+
+        Raises:
+            UsageError: The site does not fit the job.
+            CommunicationError: The job has finished without the site, or a member cannot be reached.
+        """
+        self._observe(job)
+        place: Place = "outside"
+        waiting_for = ""
+        if has_caught_up or self._site not in job.transfers:
+            place, waiting_for = self._choose_place(job, is_ending=is_ending)
+        self.is_outside = place == "outside"
+        self.waiting_for = waiting_for
+        if waiting_for != _CHECKPOINT:
+            self.missing_round = 0
+        if place == "member":
+            self._held = job
+        if not waiting_for.startswith(_CONNECTION):
+            self._timers.pop("unreachable", None)
+        self._client.update_status(waits=self.is_outside and not is_ending and self._site not in job.transfers)
+        return place
+
+    def withdraw(self) -> None:
+        """Stop waiting for admission, until the next call of `request`."""
+        self.is_outside = False
+        self.missing_round = 0
+        self.waiting_for = ""
+        self._client.update_status(waits=False)
+
+    def _choose_place(self, job: Job, *, is_ending: bool) -> tuple[Place, str]:
+        """Post the request that suits `job`, and return the site's standing and a phrase for what it waits for."""
+        is_member = self._site in job.members
+        if is_member and job.position == self._position:
+            return "member", ""
+        if self._find_newer(job):
+            return "pending", ""
+        if finished := self._find_missed_end(job):
+            if is_ending:
+                return "outside", ""
+            # An untrained site may as well belong to a new run, which any other of its sites would start.
+            is_untrained = self._position.round == 0 and not self._finished
+            if is_untrained and self._measure("finished", job.attempt) < GRACE_TIMEOUTS * self._client.timeout:
+                return "outside", "another site to start a new job, since the last has finished without this one"
+            raise JobFinished(
+                f"The job at {self._client.coordinator} has finished at step {finished:,} without this site. Take the "
+                "model from a site that finished it. To train again, restart the coordinator."
+            )
+        if is_member and self._position.is_after(job.position):
+            return self._claim(job)
+        if is_member:
+            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": {self._site: _OTHER_STATE}})
+            return "pending", ""
+        if job.members:
+            return self._join(job, is_ending=is_ending)
+        if is_ending and job.has_progress and job.position.is_after(self._position):
+            return "outside", ""
+        return self._start(job)
+
+    def _find_missed_end(self, job: Job) -> int:
+        """Return the step at which the other sites have finished this site's job without it, or 0."""
+        finished = self._finished or job
+        if not (finished.is_finished and finished.last and finished.position.is_after(self._position)):
+            return 0
+        # Without a saved state, only its name shows that a site was lost from this job, and wants no new run.
+        was_lost = finished.settings_hash == self._settings.digest and finished.get_setback(self._site).times > 0
+        is_own = self._position.job_id == finished.position.job_id or (was_lost and self._position.round == 0)
+        return finished.last.step if self._finished or is_own else 0
+
+    def _start(self, job: Job) -> tuple[Place, str]:
+        """Start or resume `job`, which has no members, unless a better state than this site's must be awaited."""
+        settings = self._settings
+        known_round = job.position.round + job.lost_rounds if job.has_progress else 0
+        if known_round and not self._has_new_plan(job) and (conflict := self._find_conflict(job)) is not None:
+            problem = f"{conflict}. That job has no sites now, but is unfinished at round {known_round:,}. {_NEW_JOB}"
+            return self._refuse(job, problem) if conflict else ("pending", "")
+        if self._has_newer_fellow(job):
+            return "outside", "a site with a newer state"
+        known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
+        if known_round and self._position.round == 0 and not self._position.generation:
+            self.missing_round = known_round
+            return "outside", _CHECKPOINT
+        # A heartbeat shows only after two readings whether its site is alive.
+        heartbeats = [self._client.get_heartbeat(site) for site in job.roster if site != self._site]
+        is_unclear = any(heartbeat.beats < 2 and heartbeat.silence < 0.5 for heartbeat in heartbeats)
+        may_be_restarted = bool(settings.coordinator.host) and not (job.attempt or settings.initial_sites)
+        if may_be_restarted and self._measure("empty", True) < min(_SETTLE_SECONDS, self._limit / 4):
+            return "pending", ""
+        return ("pending", "") if is_unclear and not settings.initial_sites else self._claim(job)
+
+    def _has_new_plan(self, job: Job) -> bool:
+        """Return whether this site continues `job` after a change of its plan, and so may have other settings.
+
+        The generations are equal if the plan has changed twice since the site's checkpoint.
+        """
+        position = self._position
+        return position.job_id == job.position.job_id and position.generation >= max(1, job.position.generation)
+
+    def _has_newer_fellow(self, job: Job) -> bool:
+        """Return whether a live site with the same settings holds more rounds, other than those of a finished job."""
+        positions = map(self._get_position, self._peers.list_fellows())
+        current = [each for each in positions if not (job.is_finished and each.origin == job.position.origin)]
+        self._later_round = max([self._later_round, *(each.round for each in current)])
+        return any(each.is_after(self._position) for each in current)
+
+    def _get_position(self, site: str) -> Position:
+        if site == self._site:
+            return self._position
+        return Position(*self._client.get_heartbeat(site).status.get("position", (0, 0, 0)))
+
+    def _claim(self, job: Job) -> tuple[Place, str]:
+        """Ask to replace `job` with one that continues from this site's state."""
+        settings = self._settings
+        position = self._position
+        if settings.site_rank:
+            return "pending", ""
+        # The present members stay, since each may be about to load a newer state. One with an older state then leaves.
+        members = list(dict.fromkeys([*(() if job.attempt else settings.initial_sites), self._site, *job.members]))
+        claimed = Job(
+            settings_hash=settings.digest,
+            position=position,
+            members=members,
+            is_fixed=settings.is_fixed,
+            lineage=f"{self._site} {position.round}",
+        )
+        if job.members:
+            claimed = replace(claimed, round_trip=job.round_trip, connections=job.connections)
+        if job.has_progress and position == job.position:
+            claimed = replace(claimed, lineage=job.lineage, last=job.last)
+        if job.has_progress and position.origin == job.position.origin:
+            awaited = list(map(get_name, job.last.weights)) if job.last and not job.awaited else job.awaited
+            claimed = replace(
+                claimed,
+                norm=job.norm if position == job.position else 0.0,
+                expected=max(job.expected, len(awaited)),
+                awaited=awaited,
+                lost_rounds=max(0, job.position.round + job.lost_rounds - position.round),
+            )
+        is_latest = self._has_contributed and position == job.position
+        is_complete = is_latest or settings.is_fixed or bool(settings.initial_sites)
+        expected = claimed.expected or position.sites
+        was_alone = expected < 2 and set(claimed.awaited) <= {get_name(self._site)}
+        claimed = replace(claimed, expected=0 if is_complete or was_alone else expected)
+        self._client.post({"kind": "claim", "attempt": job.attempt, "job": claimed.to_json(), **self._link})
+        return "pending", ""
+
+    def _join(self, job: Job, *, is_ending: bool) -> tuple[Place, str]:
+        """Ask to enter or be admitted to `job`, which has members, or to replace it if this site's state is newer."""
+        failed = {member: reason for member in job.members if (reason := self._peers.explain_failure(member))}
+        same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
+        # An outsider may misjudge, so it leaves the members to each other as long as one of them is alive.
+        dropped = failed if len(failed) == len(job.members) else {n: failed[n] for n in same_name if n in failed}
+        if dropped:
+            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": dropped})
+            return "pending", ""
+        if (conflict := self._find_conflict(job)) is not None:
+            is_name = job.settings_hash == self._settings.digest and bool(same_name)
+            witnesses = [self._client.get_heartbeat(member) for member in (same_name if is_name else job.members)]
+            is_alive = [heartbeat.beats > 2 and not heartbeat.silence for heartbeat in witnesses]
+            is_certain = all(is_alive) if job.is_fixed else any(is_alive)
+            return self._refuse(job, conflict) if conflict and is_certain else ("pending", "")
+        is_current = self.may_enter(job, self._site)
+        is_newer = self._position.is_after(job.position)
+        if is_ending and not (is_current or is_newer):
+            return "outside", ""
+        if obstacle := self._find_broken_link([member for member in job.members if member not in failed]):
+            is_brief = is_ending and self._measure("unreachable", True) < self._client.timeout
+            return "pending" if is_brief else "outside", obstacle
+        if is_newer:
+            return self._claim(job)
+        if obstacle := self._back_off(job):
+            return "outside", obstacle
+        size = self._settings.site_size
+        if is_current:
+            event = {"kind": "enter", "attempt": job.attempt, "site": self._site, "limit": self._settings.max_members}
+            self._client.post_together(event | self._link, size)
+            return "pending", ""
+        if self._site not in job.candidates:
+            turn = job.get_setback(self._site).times  # All processes must ask again after a transfer has failed.
+            event = {"kind": "request", "group": job.group, "site": self._site, "turn": turn}
+            self._client.post_together(event | self._link, size)
+        return "outside", "the end of the current round, at which this site is admitted"
+
+    def _find_conflict(self, job: Job) -> str | None:
+        """Return why this site does not fit `job`, or None if it does. The reason is "" until it is known."""
+        settings = self._settings
+        if job.settings_hash != settings.digest:
+            published = self._client.get_shared_settings(job.settings_hash)
+            if published is None:
+                return "the job has other settings" if self._measure("unread", job.settings_hash) > 2 else ""
+            difference = settings.describe_difference(published)
+            if job.members and self._has_new_plan(job):
+                return f"{difference}. To change the plan, stop all sites, and resume each with the same options"
+            return difference
+        if get_name(self._site) in map(get_name, job.members):
+            return "a running site has the same name. Give each site a name of its own"
+        is_foreign = self._is_saved_state and self._position.job_id != job.position.job_id
+        if is_foreign and 0 < self._position.round <= job.position.round:
+            return (
+                f"it holds the state of another job, at round {self._position.round:,}, and the job here is at round "
+                f"{job.position.round:,}. Resume it at another coordinator, or join from a new directory"
+            )
+        if len(job.members) >= settings.max_members:
+            return f"the job has its {len(job.members)} sites, and its strategy cannot take more. Use diloco instead"
+        return None
+
+    def _refuse(self, job: Job, problem: str) -> tuple[Place, str]:
+        """Raise a `UsageError` for the `problem` that keeps this site out of `job`.
+
+        A site that has been training waits instead if a job with other settings has taken its coordinator.
+        """
+        is_taken = self._has_contributed and job.settings_hash != self._settings.digest
+        if is_taken and self._measure("taken", job.settings_hash) < self._limit:
+            return "outside", f"the coordinator at {self._client.coordinator}, which a job with other settings uses"
+        raise UsageError(f"The site {get_name(self._site)} cannot join {self._client.coordinator}: {problem}.")
+
+    def _find_broken_link(self, members: list[str]) -> str:
+        """Return a phrase for one of the `members` that this process and it cannot both reach, or "" if there is none.
+
+        If that lasts, raise a `CommunicationError`. A site that has been training waits much longer than a newcomer.
+        """
+        peers = self._peers
+        unlinked = [member for member in members if not (peers.reaches(member) and peers.is_reached_by(member))]
+        seconds = self._measure("unreachable", True if unlinked else None)
+        if not unlinked:
+            return ""
+        own_misses = peers.list_misses(self._site)
+        missed = [each for each in unlinked if each in own_misses or self._site in peers.list_misses(each)]
+        link = peers.describe_link(self._site, (missed or unlinked)[0])
+        timeout = self._client.timeout
+        if seconds > (self._limit if self._has_contributed else min(self._limit, _UNREACHABLE_TIMEOUTS * timeout)):
+            raise CommunicationError(f"This site cannot join the job, because {link}. {peers.remedy}.")
+        if seconds > 2 * timeout:
+            self.warn("link", self._position, f"This site waits outside the job, because {link}. {peers.remedy}.")
+        return f"{_CONNECTION} {get_name(unlinked[0])}"
+
+    def _back_off(self, job: Job) -> str:
+        """Return a phrase for the pause that this site must make after repeated removals from `job`, or "" for none.
+
+        Raise a `CommunicationError` if a site that has never completed a round keeps losing a link,
+        or if its link is too slow for the job.
+        """
+        setback = job.get_setback(self._site)
+        self._fewest_setbacks = min(self._fewest_setbacks, setback.times)
+        times = setback.times - self._fewest_setbacks
+        if times and setback.reason.startswith(TOO_SLOW):
+            raise CommunicationError(
+                f"This site cannot join the job, because {setback.reason} from a member. Give it a faster link, or the "
+                "job longer rounds or a stronger compression. A job with too few sites waits for the transfer."
+            )
+        if setback.is_link and times >= _MAX_LINK_SETBACKS and not self._has_contributed:
+            raise CommunicationError(
+                f"This site was removed from the job {times} times, at last because {setback.reason}. "
+                f"{self._peers.remedy}."
+            )
+        free = 1 if setback.is_link else 2  # A failed link costs the members more than a site that exits.
+        pause = min(2 ** min(setback.times - free, 10) - 1, _MAX_BACKOFF_TIMEOUTS) * self._client.timeout
+        if self._measure("setback", setback.times) < pause:
+            return f"the end of a pause of {pause:.0f} s, since this site was removed {setback.times} times in a row"
+        return ""
+
+    @property
+    def _link(self) -> dict[str, float]:
+        return {"round_trip": self._client.round_trip, "connections": self._connections}
+
+    # The other sites.
+
+    def list_waiting(self, job: Job) -> list[str]:
+        """Return the IDs of the live sites that have asked to be admitted to `job`, and that reach its members."""
+        peers = self._peers
+        return [
+            site
+            for site in job.candidates
+            if self._client.get_heartbeat(site).is_live
+            and peers.reaches(site)
+            and not peers.explain_failure(site)
+            and not any(site in peers.list_misses(each) or each in peers.list_misses(site) for each in job.members)
+        ]
+
+    def may_enter(self, job: Job, site: str) -> bool:
+        """Return whether `site` holds the state of `job`, and so can take part in the current round.
+
+        A site that was dropped from this round must first receive the state. The exception is one that was dropped
+        only for its state, since it may have loaded the right one since.
+        """
+        is_barred = site not in job.transfers and job.dropped.get(site, _OTHER_STATE) != _OTHER_STATE
+        return self._get_position(site) == job.position and not is_barred
+
+    def list_current(self, job: Job) -> list[str]:
+        """Return the IDs of the members of `job` that say that they hold its state."""
+        return [member for member in job.members if self._get_position(member) == job.position]
+
+    def awaits_newer_state(self, job: Job, present: list[str]) -> bool:
+        """Return whether the resumed `job` must still wait for sites that may hold a newer state than its own.
+
+        `present` has the IDs of the sites that have returned. When the wait ends, any lost rounds are reported.
+        """
+        seconds = self._measure("grace", True if job.expected else None)
+        if job.expected:
+            statuses = {site: self._client.get_heartbeat(site).status for site in present}
+            statuses[self._site] = self._client.status
+            names = [get_name(site) for site, status in statuses.items() if not status.get("is_provisional")]
+            trained = sum(bool(status.get("is_trained")) for status in statuses.values())
+            are_all_back = bool(job.awaited) and set(job.awaited) <= set(names)
+            # Default names change with each start. But a count includes sites that left the job long ago.
+            are_all_back |= trained >= job.expected and not job.lost_rounds
+            is_over = seconds > GRACE_TIMEOUTS * self._client.timeout or (
+                are_all_back and not self._has_newer_fellow(job)
+            )
+            if is_over and self._settings.site_rank == 0:
+                self._client.post({"kind": "resume", "attempt": job.attempt})
+            return True
+        if job.lost_rounds:
+            reached = job.position.round + job.lost_rounds
+            self.warn(
+                "lost",
+                job.position,
+                f"The job had reached round {reached:,}, but no site holds that state any more. It continues from "
+                f"round {job.position.round:,}, and has lost {format_count(job.lost_rounds, 'round')}.",
+            )
+        return False
+
+    def warn_untrained(self, reached: int) -> None:
+        """Tell the user that this site has no trained state, and waits because the job has `reached` that round."""
+        text = f"The job has reached round {reached:,}, but this site's weights are untrained, so it waits."
+        self.warn("untrained", reached, f"{text} Resume a site that has a checkpoint. {_NEW_JOB}.")
+
+    def warn(self, topic: str, occasion: object, text: str) -> None:
+        """Queue `text` for the user, unless the last warning on `topic` was for the same `occasion`."""
+        if self._warned.get(topic) != occasion:
+            self._warned[topic] = occasion
+            self.warnings.append(text)
+
+    def _measure(self, timer: str, state: object) -> float:
+        """Return for how many seconds of the client's clock `state` has been the value passed for `timer`."""
+        last, since = self._timers.get(timer, (None, self._client.clock))
+        if state != last:
+            since = self._client.clock
+        self._timers[timer] = (state, since)
+        return self._client.clock - since

@@ -1,0 +1,95 @@
+"""The clock, threads and random IDs of the code for sites. The protocol's simulation replaces them."""
+
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from typing import Any, TypeVar
+
+import torch
+
+from anabranch.sites.log.job import make_token
+
+T = TypeVar("T")
+
+
+class System:
+    """The real clock, threads and random IDs."""
+
+    def now(self) -> float:
+        """Return the seconds on a clock that never goes back."""
+        return time.monotonic()
+
+    def make_token(self) -> str:
+        """Return a random identifier."""
+        return make_token()
+
+    def make_event(self) -> threading.Event:
+        """Return a flag for which threads can wait."""
+        return threading.Event()
+
+    def start(self, function: Callable[[], T]) -> Future[T]:
+        """Call `function` in a thread that does not keep the process alive."""
+        future = Future[T]()
+        work = [(function, future)]
+
+        def run() -> None:
+            # No variable may refer to the future, because its error refers to this frame.
+            try:
+                with torch.no_grad():
+                    work[0][1].set_result(work[0][0]())
+            except BaseException as error:
+                _release_frames(error)
+                work[0][1].set_exception(error)
+            work.clear()
+
+        threading.Thread(target=run, daemon=True, name="anabranch sites").start()
+        return future
+
+    def wait(self, futures: Sequence[Future[Any]], seconds: float | None = None) -> None:
+        """Wait until all `futures` are done, but no longer than `seconds`."""
+        wait(futures, seconds)
+
+
+def _release_frames(error: BaseException | None) -> None:
+    """Free the variables of the calls that `error` has ended, which may hold connections and large tensors."""
+    while error:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
+
+
+class Workers:
+    """Background threads that run until the event `closed` is set.
+
+    With `keeps_error`, an error in one of them reaches the caller of `check`. Otherwise only its future has it.
+    """
+
+    def __init__(self, system: System, *, keeps_error: bool = True) -> None:
+        self._keeps_error = keeps_error
+        self.closed = system.make_event()
+        self._system = system
+        self._running: list[Future[Any]] = []
+        self._error: BaseException | None = None
+
+    def start(self, function: Callable[[], T]) -> Future[T]:
+        """Call `function` in a new thread."""
+        future = self._system.start(function)
+        self._running.append(future)
+        future.add_done_callback(self._finish)
+        return future
+
+    def check(self) -> None:
+        """Raise the first error that has ended one of the threads."""
+        if self._error:
+            raise self._error
+
+    def close(self, seconds: float) -> None:
+        """Ask the threads to end, and wait up to `seconds` for them."""
+        self.closed.set()
+        self._system.wait(list(self._running), seconds)
+
+    def _finish(self, future: Future[Any]) -> None:
+        self._running.remove(future)
+        if self._keeps_error:
+            self._error = self._error or future.exception()

@@ -1,0 +1,187 @@
+"""A process's copy of its job's state and of the heartbeats, however it reaches the coordinator."""
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from anabranch.sites.log.heartbeats import Heartbeat, get_rank, list_watched, read_heartbeat_seconds
+from anabranch.sites.log.job import Event, Job, get_site, get_size, identify_event
+from anabranch.sites.system import System, Workers
+
+IDLE_SECONDS = 0.5
+"""The longest time for which a client does not ask the coordinator."""
+
+_REPOST_SECONDS = 2.0  # An event can be lost with a connection.
+
+
+class JobClient(ABC):
+    """A client that keeps a local copy of a training job's members and progress, and exchanges heartbeats.
+
+    Background threads update the copy from the `coordinator`, and all other code reads what they have last seen.
+    `process` is the ID under which the client sends heartbeats. It reads those that `list_watched` names.
+    If `process` is empty, the client only observes, and reads all heartbeats.
+    `shared_settings` has the hash and the JSON text of the settings that must be equal on all sites.
+
+    Attributes:
+        job: The job as last read, or None before the first answer. Treat it as immutable.
+        heartbeats: The heartbeats by process.
+        status: What this process's heartbeat tells the others.
+        clock: Seconds for which this process has been able to observe the others. It stands still while the coordinator
+            is unreachable, and for a while afterwards, since the others need time to connect again.
+        round_trip: Shortest time in which the coordinator has answered, in seconds.
+        is_busy: Whether a thread waits for the job to change, so that it is read often.
+        timeout: Seconds after which a silent process counts as failed.
+        on_poll: Function that is called after each reading of the heartbeats, with the advance of `clock`.
+        longest_pause: The longest time, in seconds, for which this process's threads did not run.
+        has_older_sites: Whether sites with an earlier version of the protocol have used the coordinator.
+        problem: A phrase for why the last try to connect has failed, or "" if that is not known.
+    """
+
+    def __init__(
+        self, coordinator: object, process: str, shared_settings: tuple[str, str] | None, system: System | None
+    ) -> None:
+        self.coordinator = coordinator
+        self.system = system or System()
+        self.process = process
+        self.timeout = read_heartbeat_seconds()
+        self.job: Job | None = None
+        self.heartbeats: dict[str, Heartbeat] = {}
+        self.status: dict[str, Any] = {"timeout": self.timeout}
+        self.clock = 0.0
+        self.round_trip = float("inf")
+        self.is_busy = False
+        self.on_poll: Callable[[float], None] | None = None
+        self.longest_pause = 0.0
+        self.has_older_sites = False
+        self.problem = ""
+        self._site = get_site(process)
+        self._rank = get_rank(process)
+        self._own_settings = shared_settings
+        self._job_settings = dict[str, str]()
+        self._lock = threading.Lock()
+        self._changed = self.system.make_event()
+        self._posted = dict[bytes, float]()
+        self._answered_at = self.system.now()
+        self._observed_at = self.system.now()
+        self._trusted_at = 0.0
+        self._workers = Workers(self.system)
+
+    def close(self) -> None:
+        """Stop sending heartbeats and reading the job. The other sites then continue without this one."""
+        self._workers.closed.set()
+        self._interrupt()
+        self._workers.close(2)  # A thread that leaves torch while the interpreter exits would abort it.
+        self.on_poll = None
+
+    @property
+    def unreachable_seconds(self) -> float:
+        """The seconds since the coordinator last answered."""
+        return self.system.now() - self._answered_at
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the coordinator has never answered, or has stopped answering."""
+        return self.job is None or self.unreachable_seconds > 1 + IDLE_SECONDS + 3 * min(self.round_trip, 1)
+
+    def update_status(self, **entries: object) -> None:
+        """Add `entries` to this process's heartbeat, which the other sites and the coordinator read."""
+        with self._lock:
+            self.status = self.status | entries
+
+    def get_heartbeat(self, site: str) -> Heartbeat:
+        """Return the heartbeat that stands for the site with the ID `site`: that with this process's rank, if any."""
+        return self.heartbeats.get(f"{site}#{self._rank % get_size(site)}") or Heartbeat()
+
+    def list_heartbeats(self, site: str) -> list[Heartbeat]:
+        """Return all heartbeats that this process reads for the site with the ID `site`."""
+        return [self.heartbeats.get(process) or Heartbeat() for process in list_watched(self.process, [site])]
+
+    def is_silent(self, site: str) -> bool:
+        """Return whether `site` has sent no heartbeat for longer than both its own timeout and this process's."""
+        heartbeats = self.list_heartbeats(site)
+        return any(each.silence > max(self.timeout, each.status.get("timeout", 0)) for each in heartbeats)
+
+    def post(self, event: Event) -> None:
+        """Queue `event` to be applied to the job, unless it was queued in the last two seconds.
+
+        An event is lost if the connection breaks, so callers repeat the call until the job's state shows its effect.
+        """
+        if self._is_due(event):
+            self._queue(event | {"id": self.system.make_token()})
+
+    @abstractmethod
+    def post_together(self, event: Event, size: int) -> None:
+        """Post `event` once all `size` processes of this site have passed it to this method. Repeat it like `post`."""
+
+    def wait(self, known: Job | None, seconds: float = 0.05) -> Job | None:
+        """Wait until the job's state is no longer `known`, the state that the caller last saw, and return the latest.
+
+        The wait also ends after `seconds`, or when `wake` is called. Only one thread may wait at a time.
+        """
+        self._workers.check()
+        if self.job is known:
+            self._changed.wait(seconds)
+        self._changed.clear()
+        return self.job
+
+    def wake(self) -> None:
+        """Wake the thread that is blocked in `JobClient.wait`."""
+        self._changed.set()
+
+    def refresh(self) -> None:  # noqa: B027
+        """Ask the coordinator for new events now, unless it sends them by itself."""
+
+    def get_shared_settings(self, digest: str) -> str | None:
+        """Return the JSON text of the shared settings with the hash `digest`, or None if it has not been read yet."""
+        return self._job_settings.get(digest)
+
+    @abstractmethod
+    def _queue(self, event: Event) -> None:
+        """Have the background threads send `event`."""
+
+    @abstractmethod
+    def _interrupt(self) -> None:
+        """Wake the background threads, so that they see that the client is closed."""
+
+    def _is_due(self, event: Event) -> bool:
+        """Return whether `event` should be sent now, and if so, note that it is."""
+        now = self.system.now()
+        key = identify_event(event)
+        with self._lock:
+            if now - self._posted.get(key, -_REPOST_SECONDS) < _REPOST_SECONDS:
+                return False
+            self._posted = {line: at for line, at in self._posted.items() if now - at < _REPOST_SECONDS} | {key: now}
+        return True
+
+    def _forget_posts(self) -> None:
+        """Allow all events to be posted again, since they may have been lost with the previous connection."""
+        with self._lock:
+            self._posted = {}
+
+    def _note_answer(self, asked_at: float) -> None:
+        """Record that the coordinator has just answered a message that was sent at the time `asked_at`."""
+        now = self.system.now()
+        if self.job is not None and self.is_unreachable:
+            self._trusted_at = now + min(self.unreachable_seconds, self.timeout)
+        self._answered_at = now
+        self.round_trip = min(self.round_trip, now - asked_at)
+
+    def _observe(self, job: Job, statuses: Mapping[str, dict[str, Any]]) -> None:
+        """Update the heartbeats of the sites of `job` from the `statuses` that have just been read, by process."""
+        now = self.system.now()
+        # A pause of this process or of the coordinator says nothing about the others.
+        is_trusted = now >= self._trusted_at and not self.is_unreachable
+        elapsed = min(now - self._observed_at, 0.5 + 3 * self.round_trip) if is_trusted else 0.0
+        self._observed_at = now
+        processes = list_watched(self.process, [*job.roster, *job.members])
+        heartbeats = {process: self.heartbeats.get(process) or Heartbeat() for process in processes}
+        for process, heartbeat in heartbeats.items():
+            if (status := statuses.get(process, heartbeat.status)) == heartbeat.status:
+                heartbeat.silence += elapsed
+            else:
+                heartbeat.renew(status)
+        self.clock += elapsed
+        self.heartbeats = heartbeats
+        if on_poll := self.on_poll:
+            on_poll(elapsed)

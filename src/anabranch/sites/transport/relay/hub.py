@@ -1,0 +1,227 @@
+"""The relay's part as the store of a job: it puts the sites' events in order, and passes their heartbeats on.
+
+This module does no input or output. The server hands it the messages of each `Session`, and sends what it returns.
+"""
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from anabranch.sites.log.heartbeats import Heartbeat, get_rank, list_watched
+from anabranch.sites.log.job import Event, Job, get_site, identify_event, make_token
+from anabranch.sites.transport.relay.messages import MAX_TEXT_BYTES, Malformed, parse_message
+
+EXITED = "its process exited"
+
+# With this limit on what sites can add to a job, it stays so small that they can restore it in one message.
+_MAX_JOB_BYTES = MAX_TEXT_BYTES // 4
+_GROWING = ("claim", "enter", "admit", "request")
+_MAX_TALLIES = 16
+_ABSENT_SECONDS = 3.0  # after which a site without a connection is forgotten, unless it is a member
+_SILENT_SECONDS = 10.0  # the same for one whose connection is open, unless its own timeout is longer
+
+
+@dataclass(eq=False)
+class Session:
+    """The control connection of the process with the ID `process`.
+
+    Attributes:
+        wake: Function that makes the server send the result of `Hub.make_answer`.
+        abort: Function that closes the connection.
+        settings: The hash and the text of the shared settings that the process has sent.
+        asked_at: The process's own time in its last heartbeat, until that has been answered.
+        sent_job: The job that the process knows, or None before the first answer.
+        sent_digest: The hash of the job's settings, once the process has their text.
+    """
+
+    process: str
+    wake: Callable[[], None]
+    abort: Callable[[], None]
+    settings: tuple[str, str] = ("", "")
+    asked_at: object = None
+    sent_job: Job | None = None
+    sent_digest: str = ""
+
+
+@dataclass
+class _Site:
+    """The hub's record of a site, beside that in the job.
+
+    Attributes:
+        tallies: The ranks that have sent each of the events for which all of the site's processes are needed.
+        ending: Why the site is certain not to return, or "".
+    """
+
+    tallies: dict[bytes, set[int]] = field(default_factory=dict)
+    ending: str = ""
+
+
+class Hub:
+    """The state of the job at a relay. `on_change` is called with each new state.
+
+    Attributes:
+        job: The job. Treat it as immutable.
+        heartbeats: The heartbeats of all processes.
+        suspect: The ID of the site whose lanes have last failed, or "".
+    """
+
+    def __init__(self, on_change: Callable[[Job], None] = lambda _: None) -> None:
+        self.job = Job()
+        self.heartbeats: dict[str, Heartbeat] = {}
+        self.suspect = ""
+        self._on_change = on_change
+        self._sessions: dict[str, Session] = {}
+        self._sites: dict[str, _Site] = {}
+        self._settings = ("", "")
+        self._ticked_at = time.monotonic()
+
+    def connect(self, session: Session) -> None:
+        """Add a `session`, which replaces any other of its process."""
+        if earlier := self._sessions.get(session.process):
+            earlier.abort()
+        self._sessions[session.process] = session
+        self._sites.setdefault(get_site(session.process), _Site()).ending = ""
+        self.heartbeats.setdefault(session.process, Heartbeat())
+
+    def disconnect(self, session: Session) -> None:
+        """Remove a `session` whose connection has ended. Its process may still connect again."""
+        if self._sessions.get(session.process) is session:
+            self._find_settings()  # This may be the last session that has them.
+            del self._sessions[session.process]
+
+    def receive(self, session: Session, text: str) -> bool:
+        """Act on a message of `session`, and return whether its connection should stay open.
+
+        Raise `Malformed` if the message is invalid, or speaks for another site.
+        """
+        message = parse_message(text)
+        site = get_site(session.process)
+        if self._sessions.get(session.process) is not session:
+            return False
+        if message["type"] == "beat":
+            self.heartbeats[session.process].renew(message["status"])
+            session.asked_at = message["status"].get("time")
+            session.wake()
+            if site not in self.job.roster and get_rank(session.process) == 0 and not self._sites[site].ending:
+                self._apply({"kind": "hello", "site": site, "id": make_token()})
+        elif message["type"] == "event":
+            self._check_author(message["event"], site)
+            if self._count(message["event"], session.process) >= message["size"]:
+                self._apply(message["event"])
+        elif message["type"] == "settings":
+            session.settings = (message["digest"], message["text"])
+        else:
+            self._sites[site].ending = EXITED
+        return bool(message["type"] != "bye")
+
+    def make_answer(self, session: Session) -> str:
+        """Return the message with all that is new for `session`, or "" if there is nothing to send."""
+        job = self.job
+        answer: dict[str, Any] = {}
+        if session.asked_at is None and session.sent_job is None:  # The first answer also gives the round trip.
+            return ""
+        if session.sent_job is not job:
+            session.sent_job = job
+            answer["job"] = job.to_json()
+        if session.sent_digest != job.settings_hash != session.settings[0] and (settings := self._find_settings()):
+            session.sent_digest = job.settings_hash
+            if get_rank(session.process) == 0 or self._get_digest(session.process) != job.settings_hash:
+                answer["settings"] = settings
+        if session.asked_at is not None:
+            sites = list(dict.fromkeys([*job.roster, *job.members]))
+            # A process that has not been here since a restart is not absent, and gets its whole timeout to return.
+            watched = list_watched(session.process, sites)
+            known = [process for process in watched if self.heartbeats.get(process, Heartbeat()).beats]
+            answer["echo"] = session.asked_at
+            answer["beats"] = {process: self.heartbeats[process].status for process in known}
+            answer["absent"] = [get_site(process) for process in known if process not in self._sessions]
+            answer["endings"] = {site: ending for site in sites if (ending := self._sites.get(site, _Site()).ending)}
+            answer["suspect"] = self.suspect
+            session.asked_at = None
+        return json.dumps(answer, separators=(",", ":")) if answer else ""
+
+    def expel(self, site: str, reason: str) -> None:
+        """Remove the site with the ID `site` from the job at once."""
+        self._sites.setdefault(site, _Site()).ending = reason
+        if site in self.job.members:
+            self._apply({"kind": "drop", "attempt": self.job.attempt, "sites": {site: reason}, "id": make_token()})
+        self._apply({"kind": "forget", "site": site})
+
+    def tick(self) -> None:
+        """Advance the silence of the heartbeats, and forget the sites that have gone. Call this regularly."""
+        now = time.monotonic()
+        elapsed = min(now - self._ticked_at, 1.0)  # A pause of this process says nothing about the sites.
+        self._ticked_at = now
+        for process in [f"{site}#0" for site in self.job.members]:
+            self.heartbeats.setdefault(process, Heartbeat())  # A restored job names sites that have not connected.
+        for heartbeat in self.heartbeats.values():
+            heartbeat.silence += elapsed
+        for site in [*self.job.roster, *self.job.candidates]:
+            if site not in self.job.members and self._has_gone(site):
+                self._apply({"kind": "forget", "site": site})
+        present = {*self.job.members, *self.job.roster, *map(get_site, self._sessions)}
+        self._sites = {site: each for site, each in self._sites.items() if site in present}
+        self.heartbeats = {process: each for process, each in self.heartbeats.items() if get_site(process) in present}
+
+    def list_departed(self) -> list[str]:
+        """Return the IDs of the members that have exited or lost their connection, and have not been dropped yet.
+
+        Only another site can drop them, so the last members of a job stay in it until a site returns.
+        """
+        return [site for site in self.job.members if self._has_departed(site)]
+
+    def _has_departed(self, site: str) -> bool:
+        if self._sites.get(site, _Site()).ending:
+            return True
+        process = f"{site}#0"
+        heartbeat = self.heartbeats.get(process, Heartbeat())
+        # A site that has not been here since a restart may be about to connect.
+        return heartbeat.beats > 0 and process not in self._sessions and heartbeat.silence > _ABSENT_SECONDS
+
+    def _has_gone(self, site: str) -> bool:
+        if (heartbeat := self.heartbeats.get(f"{site}#0")) is None or self._sites.get(site, _Site()).ending:
+            return True
+        if f"{site}#0" not in self._sessions:
+            return heartbeat.silence > _ABSENT_SECONDS
+        timeout = heartbeat.status.get("timeout")
+        return heartbeat.silence > max(_SILENT_SECONDS, timeout if isinstance(timeout, float) else 0)
+
+    def _get_digest(self, process: str) -> object:
+        return self.heartbeats[process].status.get("settings")
+
+    def _find_settings(self) -> tuple[str, str] | None:
+        """Return the hash and the text of the job's shared settings, if any process has sent them."""
+        for settings in (self._settings, *(session.settings for session in self._sessions.values())):
+            if settings[0] == self.job.settings_hash:
+                self._settings = settings  # They must outlast the job's sites.
+                return settings
+        return None
+
+    def _check_author(self, event: Event, site: str) -> None:
+        """Raise `Malformed` if `event` is one that only another site than `site` may send."""
+        author = event["sender"] if "sender" in event else event.get("site", site)
+        if author != site:
+            raise Malformed("an event in the name of another site")
+
+    def _count(self, event: Event, process: str) -> int:
+        """Add `process` to those of its site that have sent `event`, and return their number."""
+        tallies = self._sites[get_site(process)].tallies
+        key = identify_event(event | {"connections": 0, "job": None})
+        ranks = tallies.pop(key, set()) | {get_rank(process)}
+        tallies[key] = ranks
+        if len(tallies) > _MAX_TALLIES:
+            del tallies[next(iter(tallies))]
+        return len(ranks)
+
+    def _apply(self, event: Event) -> None:
+        job = self.job.apply(event)
+        if job == self.job:
+            return
+        if event["kind"] in _GROWING and len(job.to_log()) > max(_MAX_JOB_BYTES, len(self.job.to_log())):
+            raise Malformed("an event that makes the job too large")
+        self.job = job
+        self._on_change(job)
+        for session in self._sessions.values():
+            session.wake()

@@ -1,0 +1,170 @@
+"""The messages that sites send to the relay, their limits, and their parsers, which trust nothing.
+
+A control connection carries JSON text. A site sends objects with one of these "type"s:
+
+    beat       its "status", which includes the "time" that the answer echoes
+    event      an "event" of job.py, which takes effect once "size" processes of the site have sent it
+    settings   the "digest" and the "text" of its shared settings
+    bye        nothing: the process leaves
+
+The relay answers each beat with the other sites' beats, and sends the job whenever that changes. A lane carries binary
+frames, each with a `FrameHeader`. The relay reads only that, and forwards the frame unchanged.
+"""
+
+import json
+import re
+import struct
+from functools import cache
+from types import UnionType
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+
+from anabranch.sites.log.job import MAX_SITE_SIZE, SITE_NAME, Job
+from anabranch.sites.log.verdicts import Arrival
+
+CONTROL_PATH = "/v1/control"
+LANE_PATH = "/v1/lane"
+ECHO_PATH = "/v1/echo"
+STATUS_PATH = "/status.json"
+
+REFUSAL = "Anabranch-Refusal"
+"""Name of the HTTP header that gives the reason for a refusal: one of `REFUSALS`."""
+
+REFUSALS = {
+    "unknown": "the coordinator does not know this token",
+    "revoked": "this token was revoked",
+    "read-only": "this token can only read the status",
+    "name": "this token belongs to a site with another name",
+    "malformed": "the coordinator cannot understand this site, which may be of another release",
+    "full": "the coordinator has reached its limit of connections",
+    "keys": "the coordinator cannot read its record of this token, which another user may have written",
+    "stale": "the members of the job have changed",
+}
+
+MAX_TEXT_BYTES = 1 << 20
+"""The size of the largest message on a control connection."""
+
+MAX_STATUS_BYTES = 4 << 10
+MAX_PART_BYTES = 256 << 10
+"""The largest payload of a frame."""
+
+MAX_LANES = 64
+
+DATA, CREDIT = range(2)
+"""The kinds of frames."""
+
+_HEADER = struct.Struct("<BHHIQ")
+HEADER_BYTES = _HEADER.size
+MAX_FRAME_BYTES = HEADER_BYTES + MAX_PART_BYTES
+
+_MAX_STRING = 1000
+_PROCESS = re.compile(rf"({SITE_NAME.pattern})#[0-9a-f]{{1,32}}(?:[sx][1-9][0-9]{{0,3}})?#(0|[1-9][0-9]{{0,3}})")
+_Scalar = str | float | bool | None
+_LINK = {"round_trip": float, "connections": int}
+_EVENTS: dict[str, dict[str, Any]] = {
+    "arrive": {"attempt": str, "site": str, "arrival": Arrival},
+    "vote": {"attempt": str, "site": str},
+    "drop": {"attempt": str, "sites": dict[str, str], "is_link": bool | None},
+    "request": {"group": str, "site": str, "turn": int, **_LINK},
+    "admit": {"group": str, "site": str, "sender": str, "transfer": str, "size": int, "limit": int},
+    "cancel": {"transfer": str, "reason": str, "is_link": bool},
+    "call": {"attempt": str, "site": str},
+    "enter": {"attempt": str, "site": str, "limit": int, **_LINK},
+    "claim": {"attempt": str, "job": Job, **_LINK},
+    "resume": {"attempt": str},
+}
+"""The fields of the events that a site may send. The relay makes the others itself."""
+
+
+class Malformed(ValueError):
+    """A message that breaks the rules of the relay. Its connection is closed."""
+
+
+class FrameHeader(NamedTuple):
+    """The start of a frame from the site with the index `source` to that with the index `target`.
+
+    Frames with one `tag` form a stream. A `DATA` frame is its part with that `number`. A `CREDIT` frame tells the
+    stream's sender for how many parts there is a place.
+    """
+
+    kind: int
+    source: int
+    target: int
+    tag: int
+    number: int
+
+    def pack(self) -> bytes:
+        """Return the header as it is sent."""
+        return _HEADER.pack(*self)
+
+
+def parse_frame(frame: bytes, sites: int) -> FrameHeader:
+    """Return the header of a `frame` between two of that number of `sites`, or raise `Malformed`."""
+    if not HEADER_BYTES <= len(frame) <= MAX_FRAME_BYTES:
+        raise Malformed(f"a frame of {len(frame):,} bytes")
+    header = FrameHeader(*_HEADER.unpack_from(frame))
+    if header.kind not in (DATA, CREDIT) or (header.kind == CREDIT and len(frame) > HEADER_BYTES):
+        raise Malformed("a frame of an unknown kind")
+    if header.source == header.target or max(header.source, header.target) >= sites:
+        raise Malformed("a frame between unknown sites")
+    return header
+
+
+def parse_process(text: str) -> str:
+    """Return the name in the ID of a process, NAME#TOKEN#RANK, or raise `Malformed`."""
+    match = _PROCESS.fullmatch(text)
+    if not match or int(match[2]) >= MAX_SITE_SIZE:
+        raise Malformed("an invalid ID of a process")
+    return match[1]
+
+
+def parse_message(text: str) -> dict[str, Any]:
+    """Return a site's control message, whose fields all have the expected types, or raise `Malformed`."""
+    try:
+        message = json.loads(text)
+    except (ValueError, RecursionError):
+        raise Malformed("a message that is not JSON") from None
+    match message:
+        case {"type": "beat", "status": dict(status)}:
+            is_valid = len(text) <= MAX_STATUS_BYTES and _fits(status, dict[str, _Scalar | list[_Scalar]])
+        case {"type": "event", "event": {"kind": str(kind)}, "size": int(size)} if kind in _EVENTS:
+            event: Any = message["event"]
+            is_valid = 1 <= size <= MAX_SITE_SIZE and _has_fields(event, _EVENTS[kind] | {"kind": str, "id": str})
+        case {"type": "settings", "digest": digest, "text": str()}:
+            is_valid = _fits(digest, str)
+        case {"type": "bye"}:
+            is_valid = True
+        case _:
+            is_valid = False
+    if not is_valid:
+        raise Malformed("a message of an unknown form")
+    return dict(message)
+
+
+@cache
+def _get_fields(kind: type) -> dict[str, Any]:
+    return get_type_hints(kind)
+
+
+def _has_fields(content: dict[str, Any], fields: dict[str, Any]) -> bool:
+    return content.keys() <= fields.keys() and all(_fits(content.get(name), hint) for name, hint in fields.items())
+
+
+def _fits(value: Any, hint: Any) -> bool:
+    """Return whether the JSON `value` has the type `hint`, and a size that is safe to compute with."""
+    origin = get_origin(hint)
+    if origin is UnionType:
+        return any(_fits(value, option) for option in get_args(hint))
+    if origin is list:
+        return type(value) is list and all(_fits(item, get_args(hint)[0]) for item in value)
+    if origin is dict:
+        return type(value) is dict and all(_fits(key, str) and _fits(x, get_args(hint)[1]) for key, x in value.items())
+    if hint is Job:
+        return type(value) is dict and _has_fields(value, _get_fields(Job))
+    if issubclass(hint, tuple):
+        hints = _get_fields(hint).values()
+        return type(value) is list and len(value) == len(hints) and all(map(_fits, value, hints))
+    if hint is float:
+        return type(value) in (int, float) and abs(value) < 1e300
+    if hint is int:
+        return type(value) is int and abs(value) < 1 << 63
+    return type(value) is hint and (hint is not str or len(value) <= _MAX_STRING)

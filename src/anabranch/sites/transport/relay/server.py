@@ -1,0 +1,316 @@
+"""The relay's HTTP server: which token may use which route, and how many connections it may have."""
+
+import asyncio
+import base64
+import errno
+import logging
+import socket
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import WSMsgType, web
+
+from anabranch.sites.log.job import Job, get_site
+from anabranch.sites.monitoring.monitor import REVOKED, JobMonitor, Status
+from anabranch.sites.transport.relay import messages, pages
+from anabranch.sites.transport.relay.hub import Hub, Session
+from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
+from anabranch.sites.transport.relay.messages import Malformed
+from anabranch.sites.transport.relay.port import Port, abort
+from anabranch.sites.transport.relay.switch import End, Switch, list_sites
+
+MAX_PER_TOKEN = 1024
+"""The number of connections of one site. A process has one for control, and 2 to 8 lanes by default."""
+
+MAX_CONNECTIONS = 4096
+"""The number of connections of all sites."""
+
+_TICK_SECONDS = 0.2
+_MAX_HEADERS = 48
+_HTTP_STATUS = {
+    "unknown": 401,
+    "revoked": 401,
+    "read-only": 403,
+    "name": 403,
+    "malformed": 400,
+    "full": 503,
+    "keys": 500,
+    "stale": 409,
+}
+_PRIVATE = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class _Refusal(Exception):
+    """The refusal of a request. Its argument is a key of `messages.REFUSALS`."""
+
+
+@dataclass(eq=False)
+class _Guest:
+    """A connection that has shown the token `invitation`, on behalf of `process` if that is not empty."""
+
+    invitation: Invitation
+    process: str
+    request: web.BaseRequest
+
+    def abort(self) -> None:
+        """Close the connection without waiting for its client."""
+        abort(self.request.transport)
+
+
+class RelayServer:
+    """A coordinator that serves the socket `listener` with the `keys`, in a thread of its own.
+
+    Attributes:
+        status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
+    """
+
+    def __init__(self, listener: socket.socket, keys: KeyFolder) -> None:
+        self._listener = listener
+        self._keys = keys
+        self._context = keys.make_context()
+        self._monitor = JobMonitor()
+        self._hub = Hub(self._follow)
+        self._switch = Switch(self._blame)
+        self._guests = set[_Guest]()
+        self._refusals = Counter[str]()
+        self._is_closing = False
+        self._ended = Future[None]()
+        self.status = self._make_status()
+        threading.Thread(target=self._run, daemon=True, name="anabranch relay").start()
+
+    def check(self) -> None:
+        """Raise the error that has ended the server, if any."""
+        if self._ended.done():
+            self._ended.result()
+
+    def close(self) -> None:
+        """Close the port and all connections."""
+        self._is_closing = True
+        with suppress(TimeoutError):
+            self._ended.result(5)
+
+    def _run(self) -> None:
+        try:
+            with self._listener:
+                asyncio.run(self._serve())
+            self._ended.set_result(None)
+        except Exception as error:
+            self._ended.set_exception(error)
+
+    async def _serve(self) -> None:
+        # aiohttp would log each invalid request with a traceback and its content, which may hold a token.
+        quiet = logging.Logger("anabranch relay", logging.CRITICAL + 1)
+        limits: dict[str, Any] = {"max_headers": _MAX_HEADERS, "auto_decompress": False, "lingering_time": 0}
+        server = web.Server(self._handle, handler_cancellation=True, access_log=None, logger=quiet, **limits)
+        self._port = Port(self._listener, self._context, server, self._refusals)
+        accepting = asyncio.create_task(self._port.serve())
+        try:
+            while not self._is_closing:
+                if (await asyncio.wait([accepting], timeout=_TICK_SECONDS))[0]:
+                    accepting.result()
+                self._expel_revoked()
+                self.status = self._make_status()  # before the hub forgets the last heartbeats of sites that have left
+                self._hub.tick()
+        finally:
+            accepting.cancel()
+            for guest in self._guests:
+                guest.abort()
+            await asyncio.sleep(0.01)  # The transports close in the next turns of the loop.
+
+    def _make_status(self) -> Status:
+        figures = {"connections": len(self._guests), "relayed_bytes": self._switch.relayed_bytes}
+        relay = figures | {"refusals": dict(self._refusals)}
+        hub = self._hub
+        return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed()) | {"relay": relay}
+
+    def _follow(self, job: Job) -> None:
+        self._monitor.follow(job)
+        self._switch.follow(job)
+
+    def _blame(self, site: str) -> None:
+        self._hub.suspect = site
+
+    def _expel_revoked(self) -> None:
+        revoked = set(filter(self._keys.is_withdrawn, {guest.invitation for guest in self._guests}))
+        for guest in [guest for guest in self._guests if guest.invitation in revoked]:
+            guest.abort()
+            if guest.process:
+                self._hub.expel(get_site(guest.process), REVOKED)
+
+    # Requests.
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        routes: dict[str, Callable[[_Guest], Awaitable[web.StreamResponse]]] = {
+            messages.CONTROL_PATH: self._serve_control,
+            messages.LANE_PATH: self._serve_lane,
+            messages.ECHO_PATH: self._serve_echo,
+        }
+        try:
+            route = routes.get(request.path)
+            # A browser repeats a password by itself, even for a script from another site. So it can only read.
+            invitation = self._authenticate(request, allows_password=route is None)
+            if route is None:
+                response = self._serve_status(request)
+            else:
+                guest = self._admit(request, invitation)
+                try:
+                    return await route(guest)
+                finally:
+                    self._guests.discard(guest)
+        except _Refusal as refusal:
+            response = self._refuse(*refusal.args)
+        self._port.note_answer(request.protocol)
+        response.headers.update(_PRIVATE)
+        response.force_close()
+        return response
+
+    def _authenticate(self, request: web.BaseRequest, *, allows_password: bool) -> Invitation:
+        scheme, _, text = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() == "basic" and allows_password:
+            try:
+                user, _, password = base64.b64decode(text).decode().partition(":")
+            except ValueError:
+                raise _Refusal("unknown") from None
+            text = password or user
+        elif scheme.lower() != "bearer":
+            raise _Refusal("unknown")
+        secret = text.strip().rpartition(".")[2]  # Sites send only the secret, and other programs the whole token.
+        try:
+            if invitation := self._keys.find(secret):
+                return invitation
+            raise _Refusal("revoked" if self._keys.was_revoked(secret) else "unknown")
+        except OSError as error:  # A valid token must not be called wrong, which would end its site.
+            raise _Refusal("full" if error.errno in (errno.EMFILE, errno.ENFILE) else "keys") from None
+
+    def _admit(self, request: web.BaseRequest, invitation: Invitation) -> _Guest:
+        """Return the guest for a `request` that opens a WebSocket, or refuse it."""
+        if invitation.is_read_only:
+            raise _Refusal("read-only")
+        process = "" if request.path == messages.ECHO_PATH else request.query.get("process", "")
+        try:
+            if request.path != messages.ECHO_PATH and messages.parse_process(process) != invitation.name:
+                raise _Refusal("name")
+        except Malformed:
+            raise _Refusal("malformed") from None
+        if not web.WebSocketResponse().can_prepare(request):
+            raise _Refusal("malformed")
+        count = sum(guest.invitation == invitation for guest in self._guests)
+        if count >= MAX_PER_TOKEN or len(self._guests) >= MAX_CONNECTIONS:
+            raise _Refusal("full")
+        guest = _Guest(invitation, process, request)
+        self._guests.add(guest)
+        return guest
+
+    def _refuse(self, reason: str) -> web.Response:
+        self._refusals[reason] += 1
+        headers = {messages.REFUSAL: reason}
+        text = f"Refused: {messages.REFUSALS[reason]}.\n"
+        if _HTTP_STATUS[reason] == 401:
+            headers["WWW-Authenticate"] = 'Basic realm="Anabranch: enter a token as the password"'
+        return web.Response(status=_HTTP_STATUS[reason], text=text, headers=headers)
+
+    def _serve_status(self, request: web.BaseRequest) -> web.Response:
+        if request.method not in ("GET", "HEAD"):
+            return web.Response(status=405, text="Use GET.\n", headers={"Allow": "GET, HEAD"})
+        if request.path == "/":
+            return web.Response(text=pages.render_page(self.status), content_type="text/html")
+        if request.path == messages.STATUS_PATH:
+            return web.json_response(self.status)
+        if request.path == "/metrics":
+            return web.Response(
+                body=pages.render_metrics(self.status).encode(), headers={"Content-Type": pages.METRICS}
+            )
+        return web.Response(status=404, text=f"Not found. Use /, {messages.STATUS_PATH} or /metrics.\n")
+
+    # WebSockets.
+
+    async def _upgrade(self, guest: _Guest, max_bytes: int) -> web.WebSocketResponse:
+        self._port.welcome(guest.request.protocol)
+        connection = web.WebSocketResponse(compress=False, max_msg_size=max_bytes + 1, timeout=1)
+        await connection.prepare(guest.request)
+        return connection
+
+    async def _read(self, connection: web.WebSocketResponse, kind: WSMsgType) -> AsyncIterator[Any]:
+        """Yield the content of each message, which must be of that `kind`."""
+        async for message in connection:
+            if message.type != kind:  # A message that is too large arrives as an error.
+                raise Malformed("a message of another kind")
+            yield message.data
+            await asyncio.sleep(0)  # A full buffer must not keep the other connections waiting.
+
+    async def _serve_control(self, guest: _Guest) -> web.StreamResponse:
+        connection = await self._upgrade(guest, messages.MAX_TEXT_BYTES)
+        has_news = asyncio.Event()
+        session = Session(guest.process, has_news.set, guest.abort)
+
+        async def write() -> None:
+            with suppress(ConnectionError):
+                while await has_news.wait():
+                    has_news.clear()
+                    if answer := self._hub.make_answer(session):
+                        await connection.send_str(answer)
+
+        self._hub.connect(session)
+        writing = asyncio.create_task(write())
+        try:
+            async for text in self._read(connection, WSMsgType.TEXT):
+                if not self._hub.receive(session, text):
+                    break
+        except Malformed as error:
+            await self._reject(connection, error)
+        finally:
+            writing.cancel()
+            self._hub.disconnect(session)
+            guest.abort()
+        return connection
+
+    async def _serve_lane(self, guest: _Guest) -> web.StreamResponse:
+        name = guest.request.query.get("name", "")
+        number = guest.request.query.get("lane", "")
+        site = get_site(guest.process)
+        if number not in map(str, range(messages.MAX_LANES)):
+            raise _Refusal("malformed")
+        if site not in list_sites(self._hub.job, name):
+            raise _Refusal("stale")
+        connection = await self._upgrade(guest, messages.MAX_FRAME_BYTES)
+        end = End(connection.send_bytes, guest.abort)
+        lane = None
+        ranks = guest.request.query.get("ranks", "")
+        try:
+            if lane := await self._switch.attach(self._hub.job, name, int(number), guest.process, end, ranks):
+                async for frame in self._read(connection, WSMsgType.BINARY):
+                    await self._switch.forward(lane, site, frame)
+        except Malformed as error:
+            await self._reject(connection, error)
+        finally:
+            if lane:
+                self._switch.detach(lane, site, end)
+            guest.abort()
+        return connection
+
+    async def _serve_echo(self, guest: _Guest) -> web.StreamResponse:
+        """Return each frame to its sender, which measures its link in this way."""
+        connection = await self._upgrade(guest, messages.MAX_FRAME_BYTES)
+        try:
+            async for frame in self._read(connection, WSMsgType.BINARY):
+                await connection.send_bytes(frame)
+        except Malformed as error:
+            await self._reject(connection, error)
+        finally:
+            guest.abort()
+        return connection
+
+    async def _reject(self, connection: web.WebSocketResponse, error: Malformed) -> None:
+        self._refusals["message"] += 1
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await connection.close(code=1008, message=str(error).encode())

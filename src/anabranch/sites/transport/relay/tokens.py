@@ -1,0 +1,155 @@
+"""The token with which a site proves its name and recognizes its coordinator, and that coordinator's address."""
+
+import base64
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from anabranch.errors import TOKEN_PREFIX, UsageError, flag
+from anabranch.sites.log.job import SITE_NAME
+from anabranch.utils.notices import notice
+
+TOKEN = "ANABRANCH_TOKEN"
+"""Name of the environment variable that holds a token."""
+
+SECRET_BYTES = 32
+
+_FORM = re.compile(rf"{re.escape(TOKEN_PREFIX)}([\w-]+)\.([\w-]{{43}})\.([\w-]{{43}})", re.ASCII)
+_MAX_FILE_BYTES = 4096
+_SCHEME = "https://"
+
+
+@dataclass(frozen=True)
+class Token:
+    """The permission to use one coordinator under one name.
+
+    Attributes:
+        name: The name of the site, or of the reader.
+        fingerprint: The SHA-256 hash of the coordinator's certificate, which is checked before the secret is sent.
+        secret: The random text by which the coordinator knows the token.
+    """
+
+    name: str
+    fingerprint: bytes
+    secret: str = field(repr=False)
+
+    @classmethod
+    def parse(cls, text: str, source: str) -> "Token":
+        """Return the token that `reveal` has written as `text`. An error names its `source`, but never quotes it."""
+        if match := _FORM.fullmatch(text.strip()):
+            with suppress(ValueError):
+                if SITE_NAME.fullmatch(name := _decode(match[1]).decode()):
+                    return cls(name, _decode(match[2]), match[3])
+        problem = "holds a damaged or incomplete token" if TOKEN_PREFIX in text else "holds no token"
+        raise UsageError(f"{source} {problem}. It needs the one line that `anabranch invite` prints.")
+
+    def reveal(self) -> str:
+        """Return the token as one line of ASCII text, which includes the secret."""
+        return f"{TOKEN_PREFIX}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
+
+
+@dataclass(frozen=True)
+class Relay:
+    """A coordinator that relays all traffic over TLS, and the token with which this process uses it."""
+
+    host: str
+    port: int
+    token: Token
+
+    def __str__(self) -> str:
+        return f"{_SCHEME}{format_host(self.host)}:{self.port}"
+
+    def choose_name(self, site: str | None) -> str:
+        """Return the name of this site, which is the token's. Raise a `UsageError` if the user's `site` is another."""
+        if site not in (None, self.token.name):
+            raise UsageError(
+                f"This site is named {site}, but its token is for {self.token.name}. Remove {flag('site')}, or use the "
+                f"token of {site}."
+            )
+        return self.token.name
+
+
+def is_relay_address(address: object) -> bool:
+    """Return whether the coordinator's `address` asks for TLS."""
+    return isinstance(address, str) and address.lower().startswith(_SCHEME)
+
+
+def parse_relay_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of "https://HOST:PORT". The port defaults to 443."""
+    with suppress(ValueError):
+        parts = urlsplit(address)
+        has_extras = "@" in parts.netloc or parts.path.strip("/") or parts.query or parts.fragment
+        if parts.hostname and re.fullmatch(r"[\w.:%-]+", parts.hostname) and parts.port != 0 and not has_extras:
+            return parts.hostname, parts.port or 443
+    # The address is not quoted, since its other parts may hold a password.
+    raise UsageError(
+        f"The coordinator's address must be {_SCHEME}HOST:PORT, without a path or a user. Pass the token separately. "
+        "`anabranch coordinator` prints its address."
+    )
+
+
+def find_relay(address: object, *, token_file: str | None = None, token: str | None = None) -> Relay | None:
+    """Return the relay at `address`, or None if that is not an https:// address.
+
+    The token is `token`, or the content of `token_file`, or else that of the environment variable.
+    """
+    if not is_relay_address(address):
+        check_no_token(token_file=token_file, token=token)
+        if os.environ.get(TOKEN):
+            notice(
+                f"{TOKEN} is ignored, and the traffic is not encrypted, because the address is not {_SCHEME}HOST:PORT."
+            )
+        return None
+    host, port = parse_relay_address(str(address))
+    if token is not None:
+        return Relay(host, port, Token.parse(str(token), "The argument token"))
+    if token_file is not None:
+        return Relay(host, port, Token.parse(_read_token_file(Path(token_file)), f"The file {token_file}"))
+    if text := os.environ.get(TOKEN):
+        return Relay(host, port, Token.parse(text, f"The environment variable {TOKEN}"))
+    raise UsageError(
+        f"The coordinator at {address} needs a token. Make one there with `anabranch invite NAME --keys DIR`, and pass "
+        f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file to fit or token to "
+        "spread."
+    )
+
+
+def check_no_token(*, token_file: str | None = None, token: str | None = None) -> None:
+    """Raise a `UsageError` if a token is given for a coordinator without TLS, where it would protect nothing."""
+    if token_file is not None or token is not None:
+        option = flag("token_file") if token is None else "token"
+        raise UsageError(
+            f"{option} needs a coordinator at an address {_SCHEME}HOST:PORT. Any other is neither authenticated nor "
+            f"encrypted. Add {_SCHEME} to the address, or remove {option}."
+        )
+
+
+def format_host(host: str) -> str:
+    """Return `host` as it is written before a port, which for an IPv6 address is in brackets."""
+    return f"[{host}]" if ":" in host else host
+
+
+def encode_bytes(data: bytes) -> str:
+    """Return `data` as text that is safe in a shell, a file name and an HTTP header."""
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _decode(text: str) -> bytes:
+    return base64.urlsafe_b64decode(text + "==")
+
+
+def _read_token_file(path: Path) -> str:
+    if TOKEN_PREFIX in path.name and not path.is_file():
+        raise UsageError(f"{flag('token_file')} takes the name of a file, and not the token. Save that in a file.")
+    try:
+        with path.expanduser().open("rb") as file:
+            data = file.read(_MAX_FILE_BYTES)
+    except OSError as error:
+        raise UsageError(
+            f"Cannot read the token in {path}: {error.strerror}. Pass the file that `anabranch invite` has written."
+        ) from None
+    is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))  # as PowerShell redirects output
+    return data.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
