@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from anabranch.cli.coordinator import _watch
-from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Job
 from anabranch.sites.monitoring.monitor import JobMonitor
 
@@ -13,7 +13,7 @@ def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
     states = [
         (Job(attempt="1", members=["a#1", "b#1"]), {}),
         (alone, {}),
-        (alone, {"b#2#0": Heartbeat({"waits": True})}),
+        (alone, {"b#2#0": Heartbeat(SiteStatus(waits=True))}),
         (alone, {}),  # between waiting and membership
         (Job(attempt="3", members=["a#1", "b#2"]), {}),
         (Job(attempt="4", members=["a#1"]), {}),

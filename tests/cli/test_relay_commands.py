@@ -12,7 +12,7 @@ from site_threads import Coordinator, Crash, RelayCoordinator, train
 from anabranch.cli.diagnostics.coordinator_check import check_coordinator
 from anabranch.cli.main import main
 from anabranch.cli.status import format_status
-from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Job, Position
 from anabranch.sites.monitoring.monitor import JobMonitor
 from anabranch.sites.transport.relay.keys import KeyFolder
@@ -137,8 +137,9 @@ def test_status_fits_a_terminal_and_escapes_what_sites_send():
     sites = ["a-site-with-a-rather-long-name#1", "\x1b[2J#2"]
     job = Job(attempt="1", position=Position(1, 12345, 0), members=sites, dropped={"b#3": "it is\nlate " * 20})
     figures = {"step": 1234567, "loss": 2.34567, "tokens_per_second": 1.5e6, "link_bytes_per_second": 1e8}
-    heartbeats = {f"{site}#0": Heartbeat(figures | {"round_loss": [12345, 2.5]}) for site in sites}
-    heartbeats[f"{sites[1]}#0"].status["missing"] = 1
+    figures["round_loss"] = (12345, 2.5)
+    heartbeats = {f"{site}#0": Heartbeat(SiteStatus(**figures)) for site in sites}
+    heartbeats[f"{sites[1]}#0"].renew(SiteStatus(**figures, missing=1))
     lines = list(format_status(JobMonitor().observe(job, heartbeats)))
     assert max(map(len, lines)) <= 80
     assert all(line.isprintable() for line in lines)

@@ -202,7 +202,7 @@ def kill_before_vote():
                 "_is_due",
                 1,
                 die,
-                lambda _, e: e["kind"] == "vote" and len(votes.add(e["attempt"]) or votes) > 1,
+                lambda _, e: e.kind == "vote" and len(votes.add(e.attempt) or votes) > 1,
             )
 
     processes = [fork(train_together, rank, 3, 1, fault) for rank in range(3)]

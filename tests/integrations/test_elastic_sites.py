@@ -542,7 +542,7 @@ def test_site_that_was_lost_from_a_finished_job_takes_part_in_a_new_run_even_if_
     finish(stayer, start(train, coordinator, 2))
     with coordinator.watch() as watcher:
         first = start(train, coordinator, 1)
-        wait_until(lambda: any(each.status.get("waits") and each.is_live for each in watcher.heartbeats.values()))
+        wait_until(lambda: any(each.status.waits and each.is_live for each in watcher.heartbeats.values()))
     assert list_contributors(finish(first, start(train, coordinator, 0))[0]) == ["01"] * 4
 
 

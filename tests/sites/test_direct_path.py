@@ -13,6 +13,7 @@ from time_limits import scale_timeout
 from torch.distributed import HashStore, PrefixStore
 
 from anabranch.comm.torch.group import Rendezvous
+from anabranch.sites.log.events import Claim, Forget, Hello
 from anabranch.sites.transport.direct import network, store_client
 from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.peers import Peers
@@ -54,7 +55,7 @@ def test_traffic_of_a_process_does_not_grow_with_the_processes_and_a_silent_one_
                 )
                 for name in names
             )
-            vote = {"kind": "hello", "site": "all of b"}
+            vote = Hello(site="all of b")
 
             def count(clients, last=last, size=size, vote=vote):
                 for client in clients:
@@ -97,7 +98,7 @@ def test_heartbeat_of_a_departed_site_is_deleted(monkeypatch):
     with closing(StoreClient(coordinator, "a#1#0")) as stayer:
         with closing(StoreClient(coordinator, "b#1#0")):
             wait_until(lambda: stayer.get_heartbeat("b#1").is_live)
-        stayer.post({"kind": "forget", "site": "b#1"})
+        stayer.post(Forget(site="b#1"))
         wait_until(lambda: not coordinator.connect(1).check(["heartbeat b#1#0"]))
         assert [*stayer.job.roster] == ["a#1"]
 
@@ -126,7 +127,7 @@ def pair(monkeypatch):
 
 
 def test_exit_is_noticed_while_the_heartbeat_is_still_fresh(pair):
-    pair[0].client.post({"kind": "claim", "attempt": "", "job": {"members": ["a#1", "b#1"]}})
+    pair[0].client.post(Claim(attempt="", job={"members": ["a#1", "b#1"]}))
     wait_until(lambda: pair[0].client.job.members)
     pair[1].client.on_poll = None
     pair[1].close()
@@ -135,7 +136,7 @@ def test_exit_is_noticed_while_the_heartbeat_is_still_fresh(pair):
 
 
 def test_port_survives_garbage_and_answers_only_for_its_own_site(pair):
-    address = tuple(pair[0].client.status["address"])
+    address = pair[0].client.status.address
     for garbage in (b"\xff\n", b"[]\n", b'{"to":"a#1","from":"x","key":1}\n', b"[" * 50_000 + b"\n", b"x" * 70_000):
         with socket.create_connection(address) as connection:
             connection.sendall(garbage)

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from relay_fuzzing import Wires, fuzz
 
 from anabranch.errors import UsageError
-from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Commit, Job, Position, Setback, Transfer
 from anabranch.sites.monitoring.monitor import JobMonitor, format_title
 from anabranch.sites.transport.relay import pages
@@ -251,7 +251,7 @@ def test_site_cannot_inflate_the_job_or_resist_its_removal(hub):
 
 def test_site_that_takes_no_steps_has_no_speed():
     def get_speed(now, silence=0, departed=(), **status):
-        heartbeat = Heartbeat({"time": now, "speed_expires": 70, "tokens_per_second": 9, **status}, silence=silence)
+        heartbeat = Heartbeat(SiteStatus(time=now, speed_expires=70, tokens_per_second=9, **status), silence=silence)
         return JobMonitor().observe(make_job(1), {"a#1#0": heartbeat}, departed)["sites"][0]["tokens_per_second"]
 
     assert [get_speed(69), get_speed(71), get_speed(69, 5)] == [9, 0, 0]
@@ -259,9 +259,9 @@ def test_site_that_takes_no_steps_has_no_speed():
 
 
 def test_title_has_the_step_of_the_leading_site_if_the_length_of_the_job_is_known():
-    heartbeats = {"a#1#0": Heartbeat({"step": 1190}), "b#2#0": Heartbeat({"step": 1204})}
+    heartbeats = {"a#1#0": Heartbeat(SiteStatus(step=1190)), "b#2#0": Heartbeat(SiteStatus(step=1204))}
     assert format_title(JobMonitor().observe(make_job(12), heartbeats)) == "round 12, 2 sites"
-    heartbeats["a#1#0"].status["total_steps"] = 5000
+    heartbeats["a#1#0"].renew(SiteStatus(step=1190, total_steps=5000))
     assert format_title(JobMonitor().observe(make_job(12), heartbeats)) == "round 12, 2 sites, step 1,204 of 5,000"
 
 
@@ -273,7 +273,7 @@ def test_long_job_keeps_a_bounded_and_even_history_of_its_loss():
     monitor = JobMonitor()
     for number in range(1, 1201):
         heartbeats = {
-            f"{site}#0": Heartbeat({"round_loss": [number, number + n]}) for n, site in enumerate(("a#1", "b#2"))
+            f"{site}#0": Heartbeat(SiteStatus(round_loss=(number, number + n))) for n, site in enumerate(("a#1", "b#2"))
         }
         status = monitor.observe(make_job(number), heartbeats)
     assert status["losses"] == [{"round": number, "loss": number + 0.5} for number in [*range(1, 1200, 4), 1200]]
@@ -299,7 +299,10 @@ def test_names_and_reasons_stay_text_on_the_page_and_in_the_metrics():
     name = '<img src=x onerror="a\\b">'
     job = make_job(2, [f"{name}#1s2"], dropped={"b#2": "</li><script>"})
     figures = {"step": 8, "loss": 2.5, "tokens_per_second": 1e4, "link_bytes_per_second": 1e6, "round_loss": [2, 2.75]}
-    status = JobMonitor().observe(job, {f"{name}#1s2#{rank}": Heartbeat(figures) for rank in range(2)}) | RELAY
+    status = (
+        JobMonitor().observe(job, {f"{name}#1s2#{rank}": Heartbeat(SiteStatus.from_json(figures)) for rank in range(2)})
+        | RELAY
+    )
     page = pages.render_page(status)
     assert "<img" not in page
     assert "<script" not in page

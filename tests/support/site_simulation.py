@@ -31,6 +31,7 @@ from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreSer
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites import member
+from anabranch.sites.log.events import Drop
 from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.member import Hooks, Membership, Rejoined
@@ -497,7 +498,8 @@ FAULTS = {
 
 def drop_newest(protocol, job):
     if has_misses := protocol._has_misses(job, is_certain=True):
-        protocol._post(job, "drop", sites={job.members[-1]: "it cannot reach the others"}, is_link=True)
+        sites = {job.members[-1]: "it cannot reach the others"}
+        protocol.client.post(Drop(attempt=job.attempt, sites=sites, is_link=True))
     return has_misses
 
 

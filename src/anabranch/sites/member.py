@@ -312,7 +312,7 @@ class Membership:
             raise self._accept(outcome)
         sites = [self.settings.site, *(outcome.job.members if outcome else ())]
         statuses = [self.protocol.client.get_heartbeat(site).status for site in sites]
-        has_deadline = self.settings.deadline is not None or any(status.get("has_deadline") for status in statuses)
+        has_deadline = self.settings.deadline is not None or any(status.has_deadline for status in statuses)
         has_missed, self._has_deadline = map(bool, self.max_over_site(outcome is None, has_deadline))
         if has_missed or outcome is None:
             if not self.has_left:
@@ -488,7 +488,7 @@ class Membership:
             missing = self.protocol.waiting_for or "the other sites"
             if level == 1:
                 self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
-                if self.protocol.client.status.get("missing"):
+                if self.protocol.client.status.missing:
                     least = format_count(self.settings.min_replicas, "site")
                     self._report(f"The job needs {least} (--min-sites, or min_sites in Python).")
                 if saves:
@@ -519,7 +519,7 @@ class Membership:
                 f"A round continued without this site, which was frozen or held Python's interpreter lock for "
                 f"{client.longest_pause:.0f} s. To allow that, raise {HEARTBEAT_SECONDS}. {text}"
             )
-        elif self._has_entered and not client.status.get("is_provisional"):
+        elif self._has_entered and not client.status.is_provisional:
             self._warn(f"A round continued without this site. {text}")
         else:
             self._report(text)

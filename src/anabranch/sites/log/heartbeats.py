@@ -1,13 +1,13 @@
 """The heartbeats by which the processes of a job show that they are alive, and what they are doing."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, fields
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.sites.log.job import get_site, get_size, list_processes
+from anabranch.sites.log.job import Position, get_site, get_size, list_processes
 
 HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
 """Name of the environment variable that sets after how many seconds a silent site counts as failed."""
@@ -27,6 +27,159 @@ def read_heartbeat_seconds() -> float:
     raise UsageError(f"The environment variable {HEARTBEAT_SECONDS} must be at least 1 second, but is {text!r}.")
 
 
+@dataclass(frozen=True, kw_only=True)
+class SiteStatus:
+    """The content of one process's heartbeat. A field that is None has not been reported, which is not the same as 0.
+
+    Each description names the field's writer, and after the arrow its readers. Besides those, `JobMonitor` displays
+    some of the fields that decide something.
+    """
+
+    # Whether the process is alive.
+
+    time: float | None = None
+    """Its own clock, by which two heartbeats always differ. `JobClient` -> `JobClient`, `Hub`."""
+    timeout: float | None = None
+    """Seconds of silence after which it may count as failed. `JobClient` -> `JobClient`, `Hub`."""
+    finished: bool | None = None
+    """Whether it has ended its training. `RoundProtocol` -> `RoundProtocol`, `BasePeers`, `Admission`."""
+
+    # The state that it holds.
+
+    settings: str | None = None
+    """The hash of its shared settings. `Admission` -> `BasePeers`, `Hub`."""
+    position: Position | None = None
+    """The identifier of its training state. `Admission` -> `Admission`."""
+    is_trained: bool | None = None
+    """Whether it has trained, or has loaded a saved state. `Admission`, `Membership` -> `Admission`."""
+    is_provisional: bool | None = None
+    """Whether it may still load a saved state. `Membership` -> `Admission`, `Membership`."""
+
+    # Its way to the next round.
+
+    step: int | None = None
+    """Its number of steps. `Membership` -> `JobWatcher`, `StateTransfer`."""
+    step_seconds: float | None = None
+    """The duration of its last step. `Membership` -> `EvictionPolicy`."""
+    has_deadline: bool | None = None
+    """Whether it may call the others to a round. `RoundProtocol` -> `Membership`."""
+    skips_to: int | None = None
+    """The step to which it skips, in answer to a call. `Membership` -> `EvictionPolicy`."""
+    exchanges: str | None = None
+    """The attempt whose exchange it has begun. `RoundProtocol` -> `StateTransfer`."""
+    progress: float | None = None
+    """A mark that changes while its exchange advances. `StallTimer`, `RoundProtocol` -> `StallTimer`."""
+
+    # The state that it receives.
+
+    transfer: str | None = None
+    """The name of the transfer to which `behind` belongs. `StateReceiver` -> `estimate_seconds`."""
+    behind: float | None = None
+    """Seconds in which it expects to catch up. `StateReceiver` -> `estimate_seconds`."""
+    received: int | None = None
+    """The bytes that have arrived. `StateReceiver` -> `JobWatcher`."""
+
+    # Its links on the direct path.
+
+    address: tuple[str, int] | None = None
+    """The IP address and the port at which it answers pings. `Peers` -> `Peers`."""
+    machine: str | None = None
+    """The name of its machine, which shows whether a loopback address can work. `Peers` -> `Peers`."""
+    reaches: list[str] | None = None
+    """The sites outside the job that answer its pings. `Peers` -> `Peers`."""
+    misses: dict[str, tuple[bool, str]] | None = None
+    """For each site that does not answer, whether that is certain, and the cause. `Peers` -> `Peers`."""
+
+    # The rest is only displayed, and decides nothing.
+
+    lane_problem: str | None = None
+    """Why it cannot open a lane to the relay. `RelayConnections` -> `RelayPeers`, for a message."""
+    waits: bool | None = None
+    """Whether it waits outside the job. `Admission` -> `JobMonitor`."""
+    missing: int | None = None
+    """The number of further sites for which it waits. `JobWatcher` -> `JobMonitor`, and `Membership` for a message."""
+    total_steps: float | None = None
+    """The length of the job. `ProgressMeter` -> `JobMonitor`."""
+    loss: float | None = None
+    """Its mean training loss in the last second. `ProgressMeter` -> `JobMonitor`."""
+    round_loss: tuple[int, float] | None = None
+    """The number of its last round, and its mean loss in that. `ProgressMeter` -> `JobMonitor`."""
+    examples_per_second: float | None = None
+    """Its speed in the last minute. `ProgressMeter` -> `JobMonitor`."""
+    tokens_per_second: float | None = None
+    """The same in tokens. `ProgressMeter` -> `JobMonitor`."""
+    speed_expires: float | None = None
+    """The `time` after which those speeds are outdated. `ProgressMeter` -> `JobMonitor`."""
+    link_bytes_per_second: float | None = None
+    """The rate at which it has sent its last update. `ProgressMeter` -> `JobMonitor`."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this stands for a process whose first heartbeat has not arrived."""
+        return self == _NO_STATUS
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the status as it is sent. Unset fields are left out, since the relay would refuse some."""
+        return {name: value for name, value in vars(self).items() if value is not None}
+
+    @classmethod
+    def from_json(cls, content: Mapping[str, Any]) -> "SiteStatus":
+        """Return the status that another process has sent. Unknown keys and values of a wrong type are ignored."""
+        values = {}
+        for name, value in content.items():
+            try:
+                values[name] = _FIELD_PARSERS[name](value)
+            except (LookupError, TypeError, ValueError, AttributeError):
+                continue  # One odd field must not make a live site look silent.
+        return cls(**values)
+
+
+def _require(*kinds: type) -> Callable[[Any], Any]:
+    def check(value: Any) -> Any:
+        if type(value) not in kinds:
+            raise TypeError(value)
+        return value
+
+    return check
+
+
+_to_flag = _require(bool)
+_to_text = _require(str)
+_to_integer = _require(int)
+_to_number = _require(int, float)
+
+
+def _parse_address(value: Any) -> tuple[str, int]:
+    host, port = value
+    if not 0 < _to_integer(port) < 2**16:
+        raise ValueError(port)
+    return _to_text(host), port
+
+
+def _parse_misses(value: Any) -> dict[str, tuple[bool, str]]:
+    return {site: (_to_flag(is_certain), _to_text(cause)) for site, (is_certain, cause) in value.items()}
+
+
+def _parse_round_loss(value: Any) -> tuple[int, float]:
+    number, loss = value
+    return _to_integer(number), _to_number(loss)
+
+
+_TYPE_PARSERS: dict[object, Callable[[Any], Any]] = {
+    bool | None: _to_flag,
+    str | None: _to_text,
+    int | None: _to_integer,
+    float | None: _to_number,
+    Position | None: lambda value: Position(*map(_to_integer, value)),
+    list[str] | None: lambda value: list(map(_to_text, value)),
+    tuple[str, int] | None: _parse_address,
+    tuple[int, float] | None: _parse_round_loss,
+    dict[str, tuple[bool, str]] | None: _parse_misses,
+}
+_FIELD_PARSERS = {each.name: _TYPE_PARSERS[each.type] for each in fields(SiteStatus)}
+_NO_STATUS = SiteStatus()
+
+
 @dataclass
 class Heartbeat:
     """Another process's heartbeat, as this process has seen it.
@@ -37,7 +190,7 @@ class Heartbeat:
         silence: Seconds since the last new heartbeat, not counting time in which the store did not answer.
     """
 
-    status: dict[str, Any] = field(default_factory=dict)
+    status: SiteStatus = _NO_STATUS
     beats: int = 0
     silence: float = 0.0
 
@@ -46,7 +199,7 @@ class Heartbeat:
         """Whether the heartbeat has changed lately. A heartbeat that was seen only once may be a dead process's."""
         return self.beats > 1 and self.silence < 1
 
-    def renew(self, status: dict[str, Any]) -> None:
+    def renew(self, status: SiteStatus) -> None:
         """Record a new heartbeat with the content `status`."""
         self.status = status
         self.beats += 1

@@ -2,23 +2,7 @@
 
 A site has one or more processes. Each exchanges its shard with those that hold the same weights in the other sites.
 A round takes one or more *attempts*. All members arrive, exchange copies of their updates, and vote. The last vote
-commits the round. Any change of the members ends the attempt instead, and the round is tried again:
-
-    event     posted by                           effect
-    hello     a site that has started             has the others read its heartbeat; "forget" undoes that
-    arrive    each member                         says at which step it is, and how large its update is
-    vote      each member that has the mean       commits the round if it is the last vote
-    drop      any process                         removes sites, or with none only starts another attempt
-    call      a member whose deadline has passed  has the others end their round with the steps that they have taken
-    request   a newcomer that reaches all members makes it a candidate for admission
-    admit     a member between two rounds         begins a transfer from it to a candidate, while the rounds continue
-    cancel    either end of a transfer            ends it
-    enter     a newcomer with the job's state     adds that site
-    claim     a site with a newer state           replaces the job, as at its start or after the store was lost
-    resume    a member of a job that was resumed  ends the wait for sites that may hold a newer state
-
-An event names the attempt or the connections that its sender knew, and is ignored in any other. So it is safe to post
-one twice. The log speaks only of sites, so its size does not depend on the number of their processes.
+commits the round. Any change of the members ends the attempt instead, and the round is tried again.
 """
 
 import json
@@ -30,8 +14,30 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from anabranch.sites.log.events import TOO_SLOW as TOO_SLOW  # deprecated
+from anabranch.sites.log.events import (
+    Admit,
+    Arrive,
+    Call,
+    Cancel,
+    Claim,
+    Drop,
+    Enter,
+    Event,
+    Forget,
+    Hello,
+    JobJson,
+    LinkEvent,
+    Request,
+    Resume,
+    Snapshot,
+    Vote,
+    encode,
+    parse_event,
+)
+from anabranch.sites.log.events import identify_event as identify_event  # deprecated
 from anabranch.sites.log.pace import Effort, add_round
-from anabranch.sites.log.verdicts import Arrival, remember_norm, weigh_updates
+from anabranch.sites.log.verdicts import Arrival, parse_arrival, remember_norm, weigh_updates
 
 SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
 REGULAR, ENDING, CLOSING = range(3)
@@ -41,16 +47,11 @@ HASH_BITS = 32
 """The number of low bits in `Position.history` that are a hash."""
 
 MAX_SITE_SIZE = 4096
-TOO_SLOW = "it cannot catch up with the rounds, which takes more than"
-"""The start of the reason for which a transfer ends if the link is too slow. The bandwidth follows."""
-
-Event = dict[str, Any]
 
 _PROCESSES = re.compile(r"#[0-9a-f]*([sx])([1-9][0-9]{0,3})$")
 _ID_BITS = 48  # as many as `make_token` has
 _MAX_SITES = 1 << 16
 _MAX_SETBACKS = 32
-_INCIDENTAL = ("id", "round_trip")
 
 
 class Position(NamedTuple):
@@ -199,7 +200,7 @@ class Job:
         due_step: The step of the current round if a member has called for it, and otherwise 0.
         arrivals: The message of each member that is ready to synchronize in this attempt.
         votes: The members that have finished averaging the updates in this attempt.
-        roster: The sites that have heartbeats in the store, members or not, each with the ID of its "hello" event.
+        roster: The sites that have heartbeats in the store, members or not, each with the ID of its `Hello`.
     """
 
     attempt: str = ""
@@ -237,16 +238,16 @@ class Job:
         job = start or cls()
         for line in log.splitlines():
             with suppress(ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RecursionError):
-                job = job.apply(json.loads(line))
+                job = job.apply(parse_event(json.loads(line)))
         return job
 
     def to_log(self) -> bytes:
         """Return a log of a single snapshot event, from which `from_log` restores this job."""
-        return encode({"kind": "snapshot", "job": self.to_json()})
+        return encode(Snapshot(job=self.to_json()).to_json())
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> JobJson:
         """Return the job's fields as a JSON-serializable dictionary."""
-        return dict(vars(self))
+        return JobJson(dict(vars(self)))
 
     def list_absent(self) -> list[str]:
         """Return the IDs of the member sites that are not yet ready for the current synchronization."""
@@ -273,63 +274,76 @@ class Job:
         return free[turn % len(free)] if free else ""
 
     def apply(self, event: Event) -> "Job":
-        """Return the job after `event`."""
-        kind = event["kind"]
-        if kind == "snapshot":
-            return parse_job(event["job"])
-        if kind == "hello":
-            return replace(self, roster=self.roster | {str(event["site"]): str(event["id"])})
-        if kind == "forget":
-            site = event["site"]
-            job = replace(self, roster=_without(self.roster, site), candidates=_without(self.candidates, site))
-            return replace(job, transfers=_without(self.transfers, site))
-        if kind == "cancel":
-            sites = [site for site, transfer in self.transfers.items() if transfer.name == event["transfer"]]
-            return self._remove(dict.fromkeys(sites, str(event["reason"])), is_link=bool(event["is_link"]))
-        if kind in ("request", "admit"):
-            return self._apply_to_newcomer(event) if event["group"] == self.group else self
-        return self._apply_to_attempt(event) if event["attempt"] == self.attempt else self
+        """Return the job after `event`. One that is outdated, or whose sender may not post it, changes nothing."""
+        match event:
+            case Snapshot():
+                return parse_job(event.job)
+            case Hello():
+                return replace(self, roster=self.roster | {event.site: event.id})
+            case Forget():
+                return self._forget(event.site)
+            case Cancel():
+                receivers = [site for site, transfer in self.transfers.items() if transfer.name == event.transfer]
+                return self._remove(dict.fromkeys(receivers, event.reason), is_link=event.is_link)
+            # A newcomer has checked its links to the members of one group, and must check them again for the next.
+            case Request(group=self.group) if self._is_newcomer(event.site):
+                link = {"round_trip": event.round_trip, "connections": float(event.connections)}
+                return replace(self, candidates=self.candidates | {event.site: link})
+            case Admit(group=self.group) if self._is_newcomer(event.site):
+                return self._admit(event)
+            # The others count only in the attempt that their sender knew, so a commit and a drop exclude each other.
+            case Arrive(attempt=self.attempt) if event.site in self.members:
+                return replace(self, arrivals=self.arrivals | {event.site: event.arrival})._commit_if_complete()
+            case Vote(attempt=self.attempt) if event.site in self.members:
+                return replace(self, votes=sorted({*self.votes, event.site}))._commit_if_complete()
+            case Call(attempt=self.attempt) if event.site in self.arrivals:
+                return replace(self, due_step=self.arrivals[event.site].step)
+            case Claim(attempt=self.attempt):
+                job = replace(parse_job(event.job), transfers={}, candidates={}, due_step=0, roster=self.roster)
+                return job._include_link(event)._retry(event)
+            case Resume(attempt=self.attempt):
+                return replace(self, expected=0)
+            case Drop(attempt=self.attempt):
+                return self._drop(event)
+            case Enter(attempt=self.attempt) if self._has_room(event.site, event.limit):
+                # The other candidates have yet to show that they reach the new member.
+                job = replace(self, members=[*self.members, event.site], candidates={})
+                job = replace(job, transfers=_without(self.transfers, event.site))
+                return job._include_link(event)._retry(event)
+        return self
 
-    def _apply_to_newcomer(self, event: Event) -> "Job":
-        site = str(event["site"])
-        if site in self.transfers or site in self.members:
+    def _is_newcomer(self, site: str) -> bool:
+        return site not in self.transfers and site not in self.members
+
+    def _forget(self, site: str) -> "Job":
+        return replace(
+            self,
+            roster=_without(self.roster, site),
+            candidates=_without(self.candidates, site),
+            transfers=_without(self.transfers, site),
+        )
+
+    def _admit(self, event: Admit) -> "Job":
+        site = event.site
+        # A sender holds a copy of the state and a backlog for its receiver, so it serves one at a time.
+        is_busy = any(transfer.sender == event.sender for transfer in self.transfers.values())
+        if is_busy or event.sender not in self.members or site not in self.candidates:
             return self
-        if event["kind"] == "request":
-            return replace(self, candidates=self.candidates | {site: _parse_link(event)})
-        sender = event["sender"]
-        is_free = sender in self.members and all(transfer.sender != sender for transfer in self.transfers.values())
-        if not (is_free and site in self.candidates and self._has_room(site, event["limit"] - len(self.transfers))):
+        if not self._has_room(site, event.limit - len(self.transfers)):  # Each receiver will take a place.
             return self
         link = self.candidates[site]
         round_trip = max(self.round_trip, link["round_trip"])
         connections = max(self.connections, int(link["connections"]))
-        transfer = Transfer(str(event["transfer"]), sender, int(event["size"]), round_trip, connections)
+        transfer = Transfer(event.transfer, event.sender, event.size, round_trip, connections)
         return replace(self, transfers=self.transfers | {site: transfer}, candidates=_without(self.candidates, site))
 
-    def _apply_to_attempt(self, event: Event) -> "Job":
-        kind = event["kind"]
-        if kind == "arrive" and event["site"] in self.members:
-            arrivals = self.arrivals | {event["site"]: _parse_arrival(event["arrival"])}
-            return replace(self, arrivals=arrivals)._commit_if_complete()
-        if kind == "vote" and event["site"] in self.members:
-            return replace(self, votes=sorted({*self.votes, event["site"]}))._commit_if_complete()
-        if kind == "call" and event["site"] in self.arrivals:
-            return replace(self, due_step=self.arrivals[event["site"]].step)
-        if kind == "claim":
-            job = replace(parse_job(event["job"]), transfers={}, candidates={}, due_step=0)
-            return replace(job, roster=self.roster)._retry(event)
-        if kind == "resume":
-            return replace(self, expected=0)
-        if kind == "drop":
-            reasons = {member: str(event["sites"][member]) for member in self.members if member in event["sites"]}
-            is_link = bool(event.get("is_link"))
-            job = self._remove(reasons, is_link=is_link)
-            return replace(job, failures=0 if reasons or is_link else self.failures + 1)._retry(event)
-        if kind == "enter" and self._has_room(site := str(event["site"]), event["limit"]):
-            # The other candidates have yet to show that they reach the new member.
-            job = replace(self, members=[*self.members, site], candidates={})
-            return replace(job, transfers=_without(self.transfers, site))._retry(event)
-        return self
+    def _drop(self, event: Drop) -> "Job":
+        reasons = {member: event.sites[member] for member in self.members if member in event.sites}
+        is_link = bool(event.is_link)
+        failures = self.failures + 1
+        if reasons or is_link:  # Only failures without a known cause lead to the removal of a suspect.
+            failures = 0
+        return replace(self._remove(reasons, is_link=is_link), failures=failures)._retry(event)
 
     def _has_room(self, site: str, limit: int) -> bool:
         return len(self.members) < limit and get_name(site) not in map(get_name, self.members)
@@ -348,21 +362,17 @@ class Job:
             dropped=self.dropped | reasons,
         )
 
+    def _include_link(self, event: LinkEvent) -> "Job":
+        """Return the job with connections that also suit the link of the sender of `event`."""
+        round_trip = max(self.round_trip, event.round_trip)
+        return replace(self, round_trip=round_trip, connections=max(self.connections, event.connections))
+
     def _retry(self, event: Event) -> "Job":
         """Return a copy of the job in which the current synchronization round starts over, because of the log `event`.
 
         The new attempt takes the ID of `event`. It uses new connections, so that no message of the old attempt arrives.
         """
-        link = _parse_link(event)
-        return replace(
-            self,
-            attempt=str(event["id"]),
-            group=str(event["id"]),
-            round_trip=max(self.round_trip, link["round_trip"]),
-            connections=max(self.connections, int(link["connections"])),
-            arrivals={},
-            votes=[],
-        )
+        return replace(self, attempt=event.id, group=event.id, arrivals={}, votes=[])
 
     def _commit_if_complete(self) -> "Job":
         if self.list_absent() or len(self.votes) < len(self.members):
@@ -401,33 +411,14 @@ class Job:
         )
 
 
-def encode(event: Event) -> bytes:
-    """Return `event` as one line of JSON, the form in which it is appended to the job's event log."""
-    return json.dumps(event, separators=(",", ":")).encode() + b"\n"
-
-
-def identify_event(event: Event) -> bytes:
-    """Return a key that is equal for an event and for its repetitions."""
-    return encode({name: value for name, value in event.items() if name not in _INCIDENTAL})
-
-
 def _without(entries: dict[str, Any], key: str) -> dict[str, Any]:
     return {name: value for name, value in entries.items() if name != key}
-
-
-def _parse_link(event: Event) -> dict[str, float]:
-    return {name: float(event.get(name, 0)) for name in ("round_trip", "connections")}
-
-
-def _parse_arrival(values: list[Any]) -> Arrival:
-    step, phase, *numbers = values
-    return Arrival(int(step), int(phase), *map(float, numbers))
 
 
 def parse_commit(values: Sequence[Any]) -> Commit:
     """Return the commit with these `values`, after a round trip through JSON."""
     commit = Commit(*values)
-    return commit._replace(arrivals={site: _parse_arrival(list(each)) for site, each in commit.arrivals.items()})
+    return commit._replace(arrivals={site: parse_arrival(each) for site, each in commit.arrivals.items()})
 
 
 def parse_job(content: dict[str, Any]) -> Job:
@@ -438,5 +429,5 @@ def parse_job(content: dict[str, Any]) -> Job:
     job.transfers = {site: Transfer(*values) for site, values in job.transfers.items()}
     job.efforts = {name: Effort(*values) for name, values in job.efforts.items()}
     job.setbacks = {name: Setback(*values) for name, values in job.setbacks.items()}
-    job.arrivals = {member: _parse_arrival(list(values)) for member, values in job.arrivals.items()}
+    job.arrivals = {member: parse_arrival(values) for member, values in job.arrivals.items()}
     return job

@@ -4,7 +4,7 @@ import math
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _TOO_LARGE = 10.0  # times the norm of both the other sites' updates and the earlier ones
 _TOO_LARGE_AT_FIRST = 100.0  # times the norm of the other sites' updates, while no earlier ones are known
@@ -35,6 +35,12 @@ class Arrival(NamedTuple):
     batch: float = 0.0
     step_seconds: float = 0.0
     rate: float = 0.0
+
+
+def parse_arrival(values: Sequence[Any]) -> Arrival:
+    """Return the arrival with these `values`, after a round trip through JSON or a tensor."""
+    step, phase, *numbers = values
+    return Arrival(int(step), int(phase), *map(float, numbers))
 
 
 class Header(NamedTuple):

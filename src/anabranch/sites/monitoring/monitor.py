@@ -65,7 +65,7 @@ class JobMonitor:
         rows = [row | {"share": _to_number(shares.get(row["name"]))} for row in rows]
         present = {name: effort for name, effort in job.efforts.items() if name in self._members or job.is_finished}
         for site in {*job.members, *(job.last.weights if job.last else ())}:
-            self._note_loss(site, heartbeats.get(f"{site}#0", Heartbeat()).status.get("round_loss"))
+            self._note_loss(site, heartbeats.get(f"{site}#0", Heartbeat()).status.round_loss)
         return {
             "format": STATUS_FORMAT,
             "time": round(time.time(), 3),
@@ -114,9 +114,9 @@ class JobMonitor:
         self._lost = list(dict.fromkeys([*self._lost, *(self._members - members), *(drop["site"] for drop in new)]))
         self._members = members
 
-    def _note_loss(self, site: str, entry: object) -> None:
-        """Record the `entry` [round, loss] from the heartbeat of `site`. A long job keeps only every Nth round."""
-        if not (isinstance(entry, list) and len(entry) == 2 and type(entry[0]) is int):
+    def _note_loss(self, site: str, entry: tuple[int, float] | None) -> None:
+        """Record the `entry` (round, loss) from the heartbeat of `site`. A long job keeps only every Nth round."""
+        if entry is None:
             return
         number = entry[0]
         loss = _to_number(entry[1])
@@ -138,7 +138,7 @@ def _make_drop(name: str, reason: str, number: int | None) -> dict[str, Any]:
 def _find_total_steps(job: Job, heartbeats: Mapping[str, Heartbeat]) -> float | None:
     """Return the step at which the job will end, or None if no member has reported it, as in a user's own loop."""
     statuses = [heartbeats.get(f"{site}#0", Heartbeat()).status for site in job.members]
-    return max(filter(None, (_to_number(status.get("total_steps")) for status in statuses)), default=None)
+    return max(filter(None, (_to_number(status.total_steps) for status in statuses)), default=None)
 
 
 def _describe_job(job: Job, members: Collection[str]) -> str:
@@ -162,12 +162,12 @@ def _describe_site(
     elif site in job.transfers and not is_silent:
         state = f"receives the state of {get_name(job.transfers[site].sender)}"
     elif site not in job.members:
-        if is_silent or not status.get("waits"):
+        if is_silent or not status.waits:
             return None
         state = _describe_outsider(job, of_site[0])
     elif is_silent:
         state = "silent"
-    elif missing := _to_number(status.get("missing")):
+    elif missing := _to_number(status.missing):
         state = f"waits for {missing:.0f} more to join"
     elif is_held_up and site not in absent:
         state = f"waits for {format_name_list([*map(get_name, absent)])}" if absent else "exchanges"
@@ -179,8 +179,7 @@ def _describe_site(
 def _describe_outsider(job: Job, heartbeat: Heartbeat) -> str:
     if not job.members:
         return "waits for a site with a checkpoint"
-    misses = heartbeat.status.get("misses")
-    if isinstance(misses, dict) and (missed := [get_name(site) for site in misses if site in job.members]):
+    if missed := [get_name(site) for site in heartbeat.status.misses or () if site in job.members]:
         return f"cannot reach {format_name_list(missed)}"
     return "waits to be admitted"
 
@@ -188,26 +187,30 @@ def _describe_outsider(job: Job, heartbeat: Heartbeat) -> str:
 def _make_row(name: str, state: str, heartbeats: list[Heartbeat], *, is_member: bool) -> dict[str, Any]:
     """Return the row of a site, given the `heartbeats` of its processes."""
     status = heartbeats[0].status
-    rates = [_to_number(heartbeat.status.get("link_bytes_per_second")) for heartbeat in heartbeats]
-    speeds = {key: _to_number(status.get(key)) for key in ("examples_per_second", "tokens_per_second")}
+    rates = [_to_number(heartbeat.status.link_bytes_per_second) for heartbeat in heartbeats]
+    speeds = {
+        "examples_per_second": _to_number(status.examples_per_second),
+        "tokens_per_second": _to_number(status.tokens_per_second),
+    }
     # A site measures its speed only when it takes a step.
-    has_expired = (_to_number(status.get("time")) or 0) > (_to_number(status.get("speed_expires")) or math.inf)
-    is_idle = not is_member or state == "silent" or bool(status.get("missing"))
+    has_expired = (_to_number(status.time) or 0) > (_to_number(status.speed_expires) or math.inf)
+    is_idle = not is_member or state == "silent" or bool(status.missing)
     if has_expired or is_idle:
         speeds = {key: speed and 0.0 for key, speed in speeds.items()}
     return {
         "name": name,
         "state": state,
         "is_member": is_member,
-        **{key: _to_number(status.get(key)) for key in ("step", "loss")},
+        "step": _to_number(status.step),
+        "loss": _to_number(status.loss),
         **speeds,
         "link_bytes_per_second": sum(filter(None, rates)) or None,
     }
 
 
-def _to_number(value: object) -> float | None:
+def _to_number(value: float | None) -> float | None:
     """Return `value` if it is a number that can be shown and added safely, which excludes NaN."""
-    return value if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 1e100 else None
+    return value if value is not None and abs(value) < 1e100 else None
 
 
 def format_title(status: Status) -> str:

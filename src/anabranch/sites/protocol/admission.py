@@ -17,7 +17,8 @@ from typing import Literal
 from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
-from anabranch.sites.log.job import TOO_SLOW, Job, Position, get_name
+from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter, LinkEvent, Request, Resume
+from anabranch.sites.log.job import Job, Position, get_name
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
@@ -34,7 +35,6 @@ _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
 _CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
-_OTHER_STATE = "it holds another state"
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 
 
@@ -120,13 +120,13 @@ class Admission:
     def defend(self) -> None:
         """Put the job back into a store that has lost it, or that is behind this process. Call this regularly."""
         job = self._client.job
-        if job is None or self._client.status.get("finished"):
+        if job is None or self._client.status.finished:
             return
         self._observe(job)
         newer = self._find_newer(job)
         seconds = self._measure("behind", job.attempt if newer else None)
         if newer and (self._settings.site_rank == 0 or seconds > _SETTLE_SECONDS):
-            self._client.post({"kind": "claim", "attempt": job.attempt, "job": newer.to_json(), **self._link})
+            self._post_claim(job, newer)
 
     def _observe(self, job: Job) -> None:
         is_ours = job.settings_hash == self._settings.digest
@@ -206,7 +206,7 @@ class Admission:
         if is_member and self._position.is_after(job.position):
             return self._claim(job)
         if is_member:
-            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": {self._site: _OTHER_STATE}})
+            self._client.post(Drop(attempt=job.attempt, sites={self._site: OTHER_STATE}))
             return "pending", ""
         if job.members:
             return self._join(job, is_ending=is_ending)
@@ -263,7 +263,7 @@ class Admission:
     def _get_position(self, site: str) -> Position:
         if site == self._site:
             return self._position
-        return Position(*self._client.get_heartbeat(site).status.get("position", (0, 0, 0)))
+        return self._client.get_heartbeat(site).status.position or Position(0, 0, 0)
 
     def _claim(self, job: Job) -> tuple[Place, str]:
         """Ask to replace `job` with one that continues from this site's state."""
@@ -298,7 +298,7 @@ class Admission:
         expected = claimed.expected or position.sites
         was_alone = expected < 2 and set(claimed.awaited) <= {get_name(self._site)}
         claimed = replace(claimed, expected=0 if is_complete or was_alone else expected)
-        self._client.post({"kind": "claim", "attempt": job.attempt, "job": claimed.to_json(), **self._link})
+        self._post_claim(job, claimed)
         return "pending", ""
 
     def _join(self, job: Job, *, is_ending: bool) -> tuple[Place, str]:
@@ -308,7 +308,7 @@ class Admission:
         # An outsider may misjudge, so it leaves the members to each other as long as one of them is alive.
         dropped = failed if len(failed) == len(job.members) else {n: failed[n] for n in same_name if n in failed}
         if dropped:
-            self._client.post({"kind": "drop", "attempt": job.attempt, "sites": dropped})
+            self._client.post(Drop(attempt=job.attempt, sites=dropped))
             return "pending", ""
         if (conflict := self._find_conflict(job)) is not None:
             is_name = job.settings_hash == self._settings.digest and bool(same_name)
@@ -329,13 +329,12 @@ class Admission:
             return "outside", obstacle
         size = self._settings.site_size
         if is_current:
-            event = {"kind": "enter", "attempt": job.attempt, "site": self._site, "limit": self._settings.max_members}
-            self._client.post_together(event | self._link, size)
+            entry = Enter(attempt=job.attempt, site=self._site, limit=self._settings.max_members)
+            self._client.post_together(self._with_link(entry), size)
             return "pending", ""
         if self._site not in job.candidates:
-            turn = job.get_setback(self._site).times  # All processes must ask again after a transfer has failed.
-            event = {"kind": "request", "group": job.group, "site": self._site, "turn": turn}
-            self._client.post_together(event | self._link, size)
+            request = Request(group=job.group, site=self._site, turn=job.get_setback(self._site).times)
+            self._client.post_together(self._with_link(request), size)
         return "outside", "the end of the current round, at which this site is admitted"
 
     def _find_conflict(self, job: Job) -> str | None:
@@ -416,9 +415,11 @@ class Admission:
             return f"the end of a pause of {pause:.0f} s, since this site was removed {setback.times} times in a row"
         return ""
 
-    @property
-    def _link(self) -> dict[str, float]:
-        return {"round_trip": self._client.round_trip, "connections": self._connections}
+    def _post_claim(self, job: Job, successor: Job) -> None:
+        self._client.post(self._with_link(Claim(attempt=job.attempt, job=successor.to_json())))
+
+    def _with_link(self, event: LinkEvent) -> LinkEvent:
+        return replace(event, round_trip=self._client.round_trip, connections=self._connections)
 
     # The other sites.
 
@@ -440,7 +441,7 @@ class Admission:
         A site that was dropped from this round must first receive the state. The exception is one that was dropped
         only for its state, since it may have loaded the right one since.
         """
-        is_barred = site not in job.transfers and job.dropped.get(site, _OTHER_STATE) != _OTHER_STATE
+        is_barred = site not in job.transfers and job.dropped.get(site, OTHER_STATE) != OTHER_STATE
         return self._get_position(site) == job.position and not is_barred
 
     def list_current(self, job: Job) -> list[str]:
@@ -456,8 +457,8 @@ class Admission:
         if job.expected:
             statuses = {site: self._client.get_heartbeat(site).status for site in present}
             statuses[self._site] = self._client.status
-            names = [get_name(site) for site, status in statuses.items() if not status.get("is_provisional")]
-            trained = sum(bool(status.get("is_trained")) for status in statuses.values())
+            names = [get_name(site) for site, status in statuses.items() if not status.is_provisional]
+            trained = sum(bool(status.is_trained) for status in statuses.values())
             are_all_back = bool(job.awaited) and set(job.awaited) <= set(names)
             # Default names change with each start. But a count includes sites that left the job long ago.
             are_all_back |= trained >= job.expected and not job.lost_rounds
@@ -465,7 +466,7 @@ class Admission:
                 are_all_back and not self._has_newer_fellow(job)
             )
             if is_over and self._settings.site_rank == 0:
-                self._client.post({"kind": "resume", "attempt": job.attempt})
+                self._client.post(Resume(attempt=job.attempt))
             return True
         if job.lost_rounds:
             reached = job.position.round + job.lost_rounds

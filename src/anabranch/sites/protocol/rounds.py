@@ -18,8 +18,16 @@ import torch
 from anabranch.comm.long_link import LinkMeter, LongLink
 from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.errors import CommunicationError, CoordinatorSilent, UsageError
+from anabranch.sites.log.events import Arrive, Call, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position, get_name, get_size, is_sharded
-from anabranch.sites.log.verdicts import Arrival, Header, choose_connected, find_mismatches, weigh_updates
+from anabranch.sites.log.verdicts import (
+    Arrival,
+    Header,
+    choose_connected,
+    find_mismatches,
+    parse_arrival,
+    weigh_updates,
+)
 from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, Admission
 from anabranch.sites.protocol.layout import Layout
 from anabranch.sites.protocol.mesh import Mesh
@@ -139,7 +147,7 @@ class _Transfer:
             self._messages = connections.messages
             client.update_status(progress=client.system.now())
             self.restart_timer()
-        marks = [each.status.get("progress") for site in self._partners for each in client.list_heartbeats(site)]
+        marks = [each.status.progress for site in self._partners for each in client.list_heartbeats(site)]
         if self._marks != marks:
             self._marks = marks
             self.restart_timer()
@@ -235,7 +243,7 @@ class RoundProtocol:
         client.update_status(finished=True)
         while self._system.now() < deadline and client.unreachable_seconds < 1 + 3 * client.round_trip:
             heartbeats = [client.get_heartbeat(member) for member in members if not self._peers.explain_failure(member)]
-            if all(each.status.get("finished") or each.silence > 2 or not each.status for each in heartbeats):
+            if all(each.status.finished or each.silence > 2 or each.status.is_empty for each in heartbeats):
                 return
             self._workers.closed.wait(0.02)
 
@@ -300,7 +308,7 @@ class RoundProtocol:
                 since = self.client.clock
                 continue
             if self._site not in job.arrivals and self.settings.site_rank == 0:
-                self._post(job, "arrive", site=self._site, arrival=proposal.arrival)
+                self.client.post(Arrive(attempt=job.attempt, site=self._site, arrival=proposal.arrival))
             arrived |= job.arrivals.keys()
             if self._drop_failed(job):
                 continue
@@ -317,7 +325,7 @@ class RoundProtocol:
             elif transfer.has_result:
                 voted = job.attempt, transfer.future.result()
                 if self._site not in job.votes:
-                    vote = {"kind": "vote", "attempt": job.attempt, "site": self._site}
+                    vote = Vote(attempt=job.attempt, site=self._site)
                     self.client.post_together(vote, self.settings.site_size)
             elif not self._drop_slow(job, arrived, since):
                 self._supervise_exchange(job, transfer)
@@ -375,10 +383,10 @@ class RoundProtocol:
             if job.position == self.position:
                 reception.restart_timer()
                 statuses = [self.client.get_heartbeat(member).status for member in job.members]
-                has_moved = any((status.get("step") or 0) > self.client.status.get("step", 0) for status in statuses)
+                has_moved = any((status.step or 0) > (self.client.status.step or 0) for status in statuses)
                 self.is_late |= has_moved and intake.seconds > NEAR_SECONDS
                 # Entering makes the members begin their exchange again, so the site first tries the next round.
-                is_exchanging = all(status.get("exchanges") == job.attempt for status in statuses)
+                is_exchanging = all(status.exchanges == job.attempt for status in statuses)
                 if is_exchanging and intake.missed_round is None:
                     intake.missed_round = job.position.round
                 if not is_exchanging or intake.missed_round != job.position.round:
@@ -399,7 +407,7 @@ class RoundProtocol:
 
     def list_received(self, job: Job) -> list[object]:
         """Return how many bytes each newcomer has received, which shows that the transfers of `job` make progress."""
-        return [self.client.get_heartbeat(site).status.get("received") for site in job.transfers]
+        return [self.client.get_heartbeat(site).status.received for site in job.transfers]
 
     def report_missing_sites(self, job: Job, missing: int, *, awaits_state: bool = False) -> None:
         """Tell the user and the coordinator that `job` needs `missing` more sites before training can continue.
@@ -453,7 +461,7 @@ class RoundProtocol:
                 client.is_busy = True
                 job = client.wait(job)
                 if job is not None:
-                    steps = [client.get_heartbeat(site).status.get("step") for site in job.members]
+                    steps = [client.get_heartbeat(site).status.step for site in job.members]
                     messages = self._connections.messages if self._connections else 0
                     if progress != (progress := (job.position, steps, messages, self.list_received(job))):
                         progress_at = self._system.now()
@@ -463,9 +471,6 @@ class RoundProtocol:
         finally:
             client.is_busy = False
         raise CommunicationError("This site has left the training job, and cannot synchronize. Restart it to rejoin.")
-
-    def _post(self, job: Job, kind: str, /, **content: object) -> None:
-        self.client.post({"kind": kind, "attempt": job.attempt, **content})
 
     def _has_enough_sites(self, job: Job) -> bool:
         """Return whether `job` has the sites that it needs for a round, and report it if some are missing.
@@ -488,7 +493,7 @@ class RoundProtocol:
         """Ask to remove sites that have exited or stopped sending heartbeats from `job`. Return True if any have."""
         others = (member for member in job.members if member != self._site)
         if failed := {member: reason for member in others if (reason := self._peers.explain_failure(member))}:
-            self._post(job, "drop", sites=failed)
+            self.client.post(Drop(attempt=job.attempt, sites=failed))
         return bool(failed)
 
     def _drop_slow(self, job: Job, arrived: set[str], since: float) -> bool:
@@ -506,11 +511,11 @@ class RoundProtocol:
             if deadline is None or not slow or (overdue := client.clock - since - deadline) <= 0:
                 return False
             if not job.due_step and self.settings.site_rank == 0:
-                self._post(job, "call", site=self._site)
+                client.post(Call(attempt=job.attempt, site=self._site))
             slow = [member for member in slow if not self._may_answer(job, member, overdue, deadline)]
         if not slow or len(job.members) - len(slow) < self.settings.min_replicas:
             return False
-        self._post(job, "drop", sites=dict.fromkeys(slow, "it missed the deadline"))
+        self.client.post(Drop(attempt=job.attempt, sites=dict.fromkeys(slow, "it missed the deadline")))
         return True
 
     def _may_answer(self, job: Job, member: str, overdue: float, deadline: float) -> bool:
@@ -519,9 +524,11 @@ class RoundProtocol:
         status = client.get_heartbeat(member).status
         # A site that has entered while this one was waiting could not answer any sooner.
         overdue = min(overdue, client.clock - self._entered_at[member, job.get_setback(member).times])
-        if job.due_step and status.get("skips_to") == job.due_step:  # It has answered, and must only keep moving.
+        if job.due_step and status.skips_to == job.due_step:  # It has answered, and must only keep moving.
             overdue = min(overdue, client.clock - self._progress_clock)
-        step_seconds: float = status.get("step_seconds", client.timeout / 4)
+        step_seconds = status.step_seconds
+        if step_seconds is None:  # It is in its first step.
+            step_seconds = client.timeout / 4
         return overdue <= max(deadline, client.timeout / 2) + 2 * step_seconds
 
     def _drop_unreachable(self, job: Job) -> bool:
@@ -539,7 +546,7 @@ class RoundProtocol:
                 is_broken = other in misses[member] or member in misses[other]
                 if member not in connected and other in connected and is_broken:
                     reasons.setdefault(member, peers.describe_link(member, other))
-        self._post(job, "drop", sites=reasons, is_link=True)
+        self.client.post(Drop(attempt=job.attempt, sites=reasons, is_link=True))
         return True
 
     def _has_misses(self, job: Job, *, is_certain: bool) -> bool:
@@ -593,7 +600,9 @@ class RoundProtocol:
         """
         error = transfer.future.exception() if transfer.future.done() else None
         if isinstance(error, _Mismatches):
-            self._post(job, "drop", sites={job.members[rank]: reason for rank, reason in error.args[0].items()})
+            self.client.post(
+                Drop(attempt=job.attempt, sites={job.members[rank]: reason for rank, reason in error.args[0].items()})
+            )
             return
         if len(job.members) == 1:
             if error:
@@ -608,11 +617,13 @@ class RoundProtocol:
             return
         is_link = self._has_misses(job, is_certain=False)
         if is_link or job.failures < _MAX_FAILURES:
-            self._post(job, "drop", sites={}, is_link=is_link)
+            self.client.post(Drop(attempt=job.attempt, sites={}, is_link=is_link))
         else:  # All sites answer, and only the connections for the data fail.
             suspect = self._peers.choose_suspect(job.members)
             other = next(member for member in job.members if member != suspect)
-            self._post(job, "drop", sites={suspect: self._peers.describe_link(suspect, other)}, is_link=True)
+            self.client.post(
+                Drop(attempt=job.attempt, sites={suspect: self._peers.describe_link(suspect, other)}, is_link=True)
+            )
 
     # The transfer of the state to a newcomer.
 
@@ -711,9 +722,9 @@ def _gather_headers(link: LongLink, own: Header) -> list[Header]:
     row = torch.tensor([*own.arrival, own.length, own.has_changed, *own.sample], dtype=torch.float64, device="cpu")
     headers = []
     for values in link.gather_small(row).tolist():
-        step, phase, *numbers = values[: len(own.arrival)]
+        arrival = parse_arrival(values[: len(own.arrival)])
         length, has_changed, *sample = values[len(own.arrival) :]
-        headers.append(Header(Arrival(int(step), int(phase), *numbers), int(length), bool(has_changed), sample))
+        headers.append(Header(arrival, int(length), bool(has_changed), sample))
     return headers
 
 

@@ -19,7 +19,8 @@ from anabranch.comm.base import Request
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.torch.messages import DTYPES
 from anabranch.errors import CommunicationError
-from anabranch.sites.log.job import TOO_SLOW, Commit, Job, Position, get_size, is_sharded, parse_commit
+from anabranch.sites.log.events import TOO_SLOW, Admit, Cancel
+from anabranch.sites.log.job import Commit, Job, Position, get_size, is_sharded, parse_commit
 from anabranch.sites.protocol.mesh import Mesh, Route
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.system import Workers
@@ -83,14 +84,13 @@ def estimate_seconds(client: JobClient, job: Job, receiver: str) -> float:
     """Return the time in which `receiver` expects to catch up with `job`, if the members waited for it."""
     transfer = job.transfers[receiver]
     statuses = [heartbeat.status for heartbeat in client.list_heartbeats(receiver)]
-    reports = [status.get("behind") for status in statuses if status.get("transfer") == transfer.name]
-    seconds = [report for report in reports if isinstance(report, int | float)]
+    seconds = [status.behind for status in statuses if status.transfer == transfer.name and status.behind is not None]
     return max(seconds, default=transfer.size / _ASSUMED_BYTES_PER_SECOND)
 
 
 def post_cancel(client: JobClient, name: str, reason: str, *, is_link: bool = False) -> None:
     """Ask to end the transfer with that `name`."""
-    client.post({"kind": "cancel", "transfer": name, "reason": reason, "is_link": is_link})
+    client.post(Cancel(transfer=name, reason=reason, is_link=is_link))
 
 
 class Feed:
@@ -218,9 +218,15 @@ class Feed:
             if settings.system.now() - self._began > client.timeout or not (is_wanted or settings.site_rank):
                 break
             if settings.site_rank == 0:
-                transfer_entries = {"transfer": self.name, "size": self._size, "limit": settings.max_members}
-                sites = {"site": self.receiver, "sender": settings.site}
-                client.post({"kind": "admit", "group": job.group, **sites, **transfer_entries})
+                event = Admit(
+                    group=job.group,
+                    site=self.receiver,
+                    sender=settings.site,
+                    transfer=self.name,
+                    size=self._size,
+                    limit=settings.max_members,
+                )
+                client.post(event)
             client.refresh()
             self._has_news.clear()
             self._has_news.wait(_POLL_SECONDS)

@@ -46,8 +46,8 @@ class BasePeers(ABC):
             site
             for site in sites
             if (heartbeat := client.get_heartbeat(site)).is_live
-            and heartbeat.status.get("settings") == client.status.get("settings")
-            and not (heartbeat.status.get("finished") or self.explain_failure(site))
+            and heartbeat.status.settings == client.status.settings
+            and not (heartbeat.status.finished or self.explain_failure(site))
         ]
 
     def reaches(self, site: str) -> bool:  # noqa: ARG002

@@ -3,16 +3,27 @@
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, Concatenate, ParamSpec
 
-from anabranch.sites.log.heartbeats import Heartbeat, get_rank, list_watched, read_heartbeat_seconds
-from anabranch.sites.log.job import Event, Job, get_site, get_size, identify_event
+from anabranch.sites.log.events import Event, identify_event
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched, read_heartbeat_seconds
+from anabranch.sites.log.job import Job, get_site, get_size
 from anabranch.sites.system import System, Workers
+
+P = ParamSpec("P")
 
 IDLE_SECONDS = 0.5
 """The longest time for which a client does not ask the coordinator."""
 
 _REPOST_SECONDS = 2.0  # An event can be lost with a connection.
+
+
+def _takes_arguments_of(
+    _: Callable[P, object],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Return a decorator by which the type checker checks a method's keyword arguments against another signature."""
+    return lambda method: method
 
 
 class JobClient(ABC):
@@ -47,7 +58,7 @@ class JobClient(ABC):
         self.timeout = read_heartbeat_seconds()
         self.job: Job | None = None
         self.heartbeats: dict[str, Heartbeat] = {}
-        self.status: dict[str, Any] = {"timeout": self.timeout}
+        self.status = SiteStatus(timeout=self.timeout)
         self.clock = 0.0
         self.round_trip = float("inf")
         self.is_busy = False
@@ -84,10 +95,11 @@ class JobClient(ABC):
         """Whether the coordinator has never answered, or has stopped answering."""
         return self.job is None or self.unreachable_seconds > 1 + IDLE_SECONDS + 3 * min(self.round_trip, 1)
 
-    def update_status(self, **entries: object) -> None:
-        """Add `entries` to this process's heartbeat, which the other sites and the coordinator read."""
-        with self._lock:
-            self.status = self.status | entries
+    @_takes_arguments_of(SiteStatus)
+    def update_status(self, **fields: Any) -> None:
+        """Set `fields` of this process's heartbeat, which the other sites and the coordinator read."""
+        with self._lock:  # Several threads write, and a reader must see all fields of one call or none.
+            self.status = replace(self.status, **fields)
 
     def get_heartbeat(self, site: str) -> Heartbeat:
         """Return the heartbeat that stands for the site with the ID `site`: that with this process's rank, if any."""
@@ -100,7 +112,7 @@ class JobClient(ABC):
     def is_silent(self, site: str) -> bool:
         """Return whether `site` has sent no heartbeat for longer than both its own timeout and this process's."""
         heartbeats = self.list_heartbeats(site)
-        return any(each.silence > max(self.timeout, each.status.get("timeout", 0)) for each in heartbeats)
+        return any(each.silence > max(self.timeout, each.status.timeout or 0) for each in heartbeats)
 
     def post(self, event: Event) -> None:
         """Queue `event` to be applied to the job, unless it was queued in the last two seconds.
@@ -108,7 +120,7 @@ class JobClient(ABC):
         An event is lost if the connection breaks, so callers repeat the call until the job's state shows its effect.
         """
         if self._is_due(event):
-            self._queue(event | {"id": self.system.make_token()})
+            self._queue(self._add_id(event))
 
     @abstractmethod
     def post_together(self, event: Event, size: int) -> None:
@@ -144,6 +156,10 @@ class JobClient(ABC):
     def _interrupt(self) -> None:
         """Wake the background threads, so that they see that the client is closed."""
 
+    def _add_id(self, event: Event) -> Event:
+        """Return the copy of `event` that is sent."""
+        return replace(event, id=self.system.make_token())
+
     def _is_due(self, event: Event) -> bool:
         """Return whether `event` should be sent now, and if so, note that it is."""
         now = self.system.now()
@@ -167,7 +183,7 @@ class JobClient(ABC):
         self._answered_at = now
         self.round_trip = min(self.round_trip, now - asked_at)
 
-    def _observe(self, job: Job, statuses: Mapping[str, dict[str, Any]]) -> None:
+    def _observe(self, job: Job, statuses: Mapping[str, SiteStatus]) -> None:
         """Update the heartbeats of the sites of `job` from the `statuses` that have just been read, by process."""
         now = self.system.now()
         # A pause of this process or of the coordinator says nothing about the others.

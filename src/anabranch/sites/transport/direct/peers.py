@@ -9,7 +9,7 @@ import json
 import math
 import socket
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,8 +17,9 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from anabranch.errors import UsageError
-from anabranch.sites.log.heartbeats import Heartbeat, get_rank, list_watched
-from anabranch.sites.log.job import encode, get_name, get_site
+from anabranch.sites.log.events import Forget, encode
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched
+from anabranch.sites.log.job import get_name, get_site
 from anabranch.sites.system import Workers
 from anabranch.sites.transport.base import BasePeers
 from anabranch.sites.transport.client import JobClient
@@ -115,7 +116,7 @@ class Peers(BasePeers):
         client = self.client
         links = {}
         for process, heartbeat in client.heartbeats.items():
-            address = _parse_address(heartbeat.status.get("address"))
+            address = heartbeat.status.address
             if get_site(process) == self.site or address is None:
                 continue
             link = self._links.get(process)
@@ -130,7 +131,7 @@ class Peers(BasePeers):
         client.update_status(
             reaches=[site for site in self._list_linked() if site not in members and self.reaches(site)],
             misses={
-                get_site(process): [link.silence > client.timeout, link.problem]
+                get_site(process): (link.silence > client.timeout, link.problem)
                 for process, link in sorted(links.items(), key=lambda entry: entry[1].silence)
                 if link.silence > self._patience
             },
@@ -138,7 +139,7 @@ class Peers(BasePeers):
         self._update_hints()
         for site in client.job.roster if client.job and get_rank(client.process) == 0 else ():
             if site != self.site and site not in members and self.explain_failure(site):
-                client.post({"kind": "forget", "site": site})
+                client.post(Forget(site=site))
 
     def reaches(self, site: str) -> bool:
         """Return whether the site with the ID `site` has lately answered a ping of this process."""
@@ -147,7 +148,7 @@ class Peers(BasePeers):
 
     def is_reached_by(self, site: str) -> bool:
         """Return whether `site` reports that this process answers its pings. It does so only for non-members."""
-        return all(self.site in each.status.get("reaches", ()) for each in self.client.list_heartbeats(site))
+        return all(self.site in (each.status.reaches or ()) for each in self.client.list_heartbeats(site))
 
     def explain_failure(self, site: str) -> str:
         """Return the reason why the site with the ID `site` counts as failed, or an empty string if it is alive."""
@@ -216,17 +217,17 @@ class Peers(BasePeers):
     def _list_linked(self) -> list[str]:
         return list(dict.fromkeys(map(get_site, self._links)))
 
-    def _get_status(self, site: str) -> Mapping[str, object]:
+    def _get_status(self, site: str) -> SiteStatus:
         return self.client.status if site == self.site else self.client.get_heartbeat(site).status
 
     def _get_misses(self, site: str) -> dict[str, tuple[bool, str]]:
         client = self.client
         statuses = [client.status] if site == self.site else [each.status for each in client.list_heartbeats(site)]
-        reports = [misses for status in statuses if isinstance(misses := status.get("misses"), dict)]
+        reports = [status.misses for status in statuses if status.misses]
         return {other: miss for misses in reports for other, miss in misses.items()}
 
     def _describe_site(self, site: str) -> str:
-        address = _parse_address(self._get_status(site).get("address"))
+        address = self._get_status(site).address
         return f"{get_name(site)} at {address[0]}" if address else get_name(site)
 
     # This process's address.
@@ -242,7 +243,7 @@ class Peers(BasePeers):
         links = {get_site(process): link for process, link in self._links.items()}
         fellows = [site for site in self.list_fellows() if site in links]
         hosts = [links[site].address[0] for site in fellows]
-        is_spread = any(self._get_status(site).get("machine") != self.network.machine for site in fellows)
+        is_spread = any(self._get_status(site).machine != self.network.machine for site in fellows)
         if (hosts, is_spread) != self._hints:
             self._hints = (hosts, is_spread)
             self._has_new_hints.set()
@@ -284,7 +285,7 @@ class Peers(BasePeers):
 
     def _dial(self, site: str, link: _Link) -> socket.socket:
         host = link.address[0]
-        if is_loopback(host) and self._get_status(site).get("machine") != self.network.machine:
+        if is_loopback(host) and self._get_status(site).machine != self.network.machine:
             raise OSError("that is a loopback address of another machine")
         if (":" in host) != (":" in self.host):
             raise OSError("one address is IPv4 and the other IPv6")
@@ -332,12 +333,6 @@ class Peers(BasePeers):
                 raise OSError("another program answers there")
             link.has_ended = True
             return
-
-
-def _parse_address(value: object) -> Address | None:
-    if isinstance(value, Sequence) and len(value) == 2 and isinstance(value[1], int) and 0 < value[1] < 2**16:
-        return str(value[0]), value[1]
-    return None
 
 
 def _describe(error: OSError) -> str:

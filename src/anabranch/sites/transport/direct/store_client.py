@@ -9,7 +9,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -17,9 +17,10 @@ from typing import Any, TypeVar, cast
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.sites.log.heartbeats import BEAT_SECONDS, Heartbeat, list_watched
+from anabranch.sites.log.events import Event, Hello, encode, identify_site_event
+from anabranch.sites.log.heartbeats import BEAT_SECONDS, Heartbeat, SiteStatus, list_watched
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS as HEARTBEAT_SECONDS
-from anabranch.sites.log.job import Event, Job, encode, get_site, identify_event
+from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import Status
 from anabranch.sites.system import System
 from anabranch.sites.transport.client import IDLE_SECONDS, JobClient
@@ -151,7 +152,7 @@ class StoreClient(JobClient):
         if size == 1:
             self.post(event)
         elif self.job and (hello := self.job.roster.get(self._site)):
-            key = f"count {hello} {identify_event(event | {'connections': 0}).decode().strip()}"
+            key = f"count {hello} {identify_site_event(event).decode().strip()}"
             if (count := self._counts.get(key)) is None:
                 count = _Count(key, event, size)
                 self._counts = dict(list(self._counts.items())[-_MAX_COUNTS:]) | {key: count}
@@ -161,7 +162,7 @@ class StoreClient(JobClient):
                 self.post(event)
             elif count.value is None and count.connection not in (None, self._connection):
                 # The addition may or may not have arrived. After another hello, all count again under a new key.
-                self.post({"kind": "hello", "site": self._site, "replaces": hello})
+                self.post(Hello(site=self._site, replaces=hello))
 
     def refresh(self) -> None:
         """Make the background thread poll the key-value store for new events now, instead of after its usual pause."""
@@ -169,7 +170,7 @@ class StoreClient(JobClient):
 
     def _queue(self, event: Event) -> None:
         with self._lock:
-            self._outbox.append(encode(event))
+            self._outbox.append(encode(event.to_json()))
         self._has_mail.set()
 
     def _interrupt(self) -> None:
@@ -225,9 +226,9 @@ class StoreClient(JobClient):
             self._has_mail.clear()
             if (now := self.system.now()) - beat_at >= BEAT_SECONDS / 2:
                 beat_at = now
-                store.set(f"heartbeat {self.process}", json.dumps(self.status | {"time": now}))
+                store.set(f"heartbeat {self.process}", json.dumps(replace(self.status, time=now).to_json()))
             if self._rank == 0 and self.job is not None and self._site not in self.job.roster:
-                self.post({"kind": "hello", "site": self._site})
+                self.post(Hello(site=self._site))
             with self._lock:
                 item = self._outbox.popleft() if self._outbox else None
             if item is None:
@@ -239,7 +240,7 @@ class StoreClient(JobClient):
                 item.connection = connection
                 item.value = store.add(item.key, 1)
                 if item.value == item.size:
-                    cast(Any, store).append(_LOG, encode(item.event | {"id": self.system.make_token()}).decode())
+                    cast(Any, store).append(_LOG, encode(self._add_id(item.event).to_json()).decode())
                     self._wake.set()
                     store.delete_key(item.key)
 
@@ -295,7 +296,7 @@ class StoreClient(JobClient):
         statuses = {}
         for process, value in values.items():
             with suppress(ValueError, TypeError, RecursionError):
-                statuses[process] = dict(json.loads(value))
+                statuses[process] = SiteStatus.from_json(dict(json.loads(value)))
         earlier = self.heartbeats
         own_status = earlier.get(self.process, Heartbeat()).status
         has_echo = statuses.get(self.process, own_status) != own_status

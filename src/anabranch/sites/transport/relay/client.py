@@ -5,13 +5,15 @@ import json
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from aiohttp import ClientWebSocketResponse, WSMsgType
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.sites.log.heartbeats import BEAT_SECONDS
-from anabranch.sites.log.job import Event, get_name, parse_job
+from anabranch.sites.log.events import Event
+from anabranch.sites.log.heartbeats import BEAT_SECONDS, SiteStatus
+from anabranch.sites.log.job import get_name, parse_job
 from anabranch.sites.transport.base import BasePeers
 from anabranch.sites.transport.client import IDLE_SECONDS, JobClient
 from anabranch.sites.transport.relay import messages
@@ -76,7 +78,7 @@ class RelayClient(JobClient):
     def post_together(self, event: Event, size: int) -> None:
         """Post `event` once all `size` processes of this site have passed it to this method. The relay counts them."""
         if self._is_due(event):
-            self._queue(event | {"id": self.system.make_token()}, size)
+            self._queue(self._add_id(event), size)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Have the client's thread call `function`, unless the client has been closed."""
@@ -91,7 +93,7 @@ class RelayClient(JobClient):
         return task
 
     def _queue(self, event: Event, size: int = 1) -> None:
-        self._outbox.append({"type": "event", "event": event, "size": size})
+        self._outbox.append({"type": "event", "event": event.to_json(), "size": size})
         self.call_soon(self._has_mail.set)
 
     def _interrupt(self) -> None:
@@ -175,7 +177,7 @@ class RelayClient(JobClient):
                 self._has_mail.clear()
                 if (now := self.system.now()) - beat_at >= BEAT_SECONDS / 2:
                     beat_at = now
-                    await send({"type": "beat", "status": self.status | {"time": now}})
+                    await send({"type": "beat", "status": replace(self.status, time=now).to_json()})
                 while self._outbox:
                     await send(self._outbox.popleft())
                 with suppress(TimeoutError):
@@ -198,7 +200,8 @@ class RelayClient(JobClient):
                 self.absent = answer["absent"]
                 self.endings = answer["endings"]
                 self.suspect = answer["suspect"]
-                self._observe(self.job, answer["beats"])
+                statuses = {process: SiteStatus.from_json(status) for process, status in answer["beats"].items()}
+                self._observe(self.job, statuses)
         if message.type == WSMsgType.CLOSE and message.data == _POLICY_VIOLATION:
             raise CommunicationError(
                 f"The coordinator at {self.coordinator} has rejected {message.extra} from this site. Use the same "
@@ -230,6 +233,6 @@ class RelayPeers(BasePeers):
     def describe_link(self, one: str, other: str) -> str:
         """Return a phrase that says that the two sites cannot exchange data, and why, if one has reported that."""
         for site in (one, other):
-            if problem := self.client.get_heartbeat(site).status.get("lane_problem"):
+            if problem := self.client.get_heartbeat(site).status.lane_problem:
                 return f"{get_name(site)} cannot open more connections to the coordinator: {problem}"
         return f"no data passed between {get_name(one)} and {get_name(other)} through the coordinator"

@@ -9,15 +9,27 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch.sites.log.heartbeats import Heartbeat, get_rank, list_watched
-from anabranch.sites.log.job import Event, Job, get_site, identify_event, make_token
+from anabranch.sites.log.events import (
+    Admit,
+    Claim,
+    Drop,
+    Enter,
+    Event,
+    Forget,
+    Hello,
+    Request,
+    identify_site_event,
+    parse_event,
+)
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched
+from anabranch.sites.log.job import Job, get_site, make_token
 from anabranch.sites.transport.relay.messages import MAX_TEXT_BYTES, Malformed, parse_message
 
 EXITED = "its process exited"
 
 # With this limit on what sites can add to a job, it stays so small that they can restore it in one message.
 _MAX_JOB_BYTES = MAX_TEXT_BYTES // 4
-_GROWING = ("claim", "enter", "admit", "request")
+_GROWING = (Claim, Enter, Admit, Request)
 _MAX_TALLIES = 16
 _ABSENT_SECONDS = 3.0  # after which a site without a connection is forgotten, unless it is a member
 _SILENT_SECONDS = 10.0  # the same for one whose connection is open, unless its own timeout is longer
@@ -40,7 +52,7 @@ class Session:
     wake: Callable[[], None]
     abort: Callable[[], None]
     settings: tuple[str, str] = ("", "")
-    asked_at: object = None
+    asked_at: float | None = None
     sent_job: Job | None = None
     sent_digest: str = ""
 
@@ -74,6 +86,8 @@ class Hub:
         self._on_change = on_change
         self._sessions: dict[str, Session] = {}
         self._sites: dict[str, _Site] = {}
+        # The statuses as they were sent, so that sites of a later release get fields that this one does not know.
+        self._beats: dict[str, object] = {}
         self._settings = ("", "")
         self._ticked_at = time.monotonic()
 
@@ -101,15 +115,19 @@ class Hub:
         if self._sessions.get(session.process) is not session:
             return False
         if message["type"] == "beat":
-            self.heartbeats[session.process].renew(message["status"])
-            session.asked_at = message["status"].get("time")
+            status = SiteStatus.from_json(message["status"])
+            self.heartbeats[session.process].renew(status)
+            self._beats[session.process] = message["status"]
+            session.asked_at = status.time
             session.wake()
             if site not in self.job.roster and get_rank(session.process) == 0 and not self._sites[site].ending:
-                self._apply({"kind": "hello", "site": site, "id": make_token()})
+                self._apply(Hello(site=site, id=make_token()))
         elif message["type"] == "event":
-            self._check_author(message["event"], site)
-            if self._count(message["event"], session.process) >= message["size"]:
-                self._apply(message["event"])
+            event = parse_event(message["event"])
+            if event.author not in (None, site):
+                raise Malformed("an event in the name of another site")
+            if self._count(event, session.process) >= message["size"]:
+                self._apply(event)
         elif message["type"] == "settings":
             session.settings = (message["digest"], message["text"])
         else:
@@ -135,7 +153,7 @@ class Hub:
             watched = list_watched(session.process, sites)
             known = [process for process in watched if self.heartbeats.get(process, Heartbeat()).beats]
             answer["echo"] = session.asked_at
-            answer["beats"] = {process: self.heartbeats[process].status for process in known}
+            answer["beats"] = {process: self._beats[process] for process in known}
             answer["absent"] = [get_site(process) for process in known if process not in self._sessions]
             answer["endings"] = {site: ending for site in sites if (ending := self._sites.get(site, _Site()).ending)}
             answer["suspect"] = self.suspect
@@ -146,8 +164,8 @@ class Hub:
         """Remove the site with the ID `site` from the job at once."""
         self._sites.setdefault(site, _Site()).ending = reason
         if site in self.job.members:
-            self._apply({"kind": "drop", "attempt": self.job.attempt, "sites": {site: reason}, "id": make_token()})
-        self._apply({"kind": "forget", "site": site})
+            self._apply(Drop(attempt=self.job.attempt, sites={site: reason}, id=make_token()))
+        self._apply(Forget(site=site))
 
     def tick(self) -> None:
         """Advance the silence of the heartbeats, and forget the sites that have gone. Call this regularly."""
@@ -160,10 +178,11 @@ class Hub:
             heartbeat.silence += elapsed
         for site in [*self.job.roster, *self.job.candidates]:
             if site not in self.job.members and self._has_gone(site):
-                self._apply({"kind": "forget", "site": site})
+                self._apply(Forget(site=site))
         present = {*self.job.members, *self.job.roster, *map(get_site, self._sessions)}
         self._sites = {site: each for site, each in self._sites.items() if site in present}
         self.heartbeats = {process: each for process, each in self.heartbeats.items() if get_site(process) in present}
+        self._beats = {process: each for process, each in self._beats.items() if process in self.heartbeats}
 
     def list_departed(self) -> list[str]:
         """Return the IDs of the members that have exited or lost their connection, and have not been dropped yet.
@@ -185,11 +204,10 @@ class Hub:
             return True
         if f"{site}#0" not in self._sessions:
             return heartbeat.silence > _ABSENT_SECONDS
-        timeout = heartbeat.status.get("timeout")
-        return heartbeat.silence > max(_SILENT_SECONDS, timeout if isinstance(timeout, float) else 0)
+        return heartbeat.silence > max(_SILENT_SECONDS, heartbeat.status.timeout or 0)
 
-    def _get_digest(self, process: str) -> object:
-        return self.heartbeats[process].status.get("settings")
+    def _get_digest(self, process: str) -> str | None:
+        return self.heartbeats[process].status.settings
 
     def _find_settings(self) -> tuple[str, str] | None:
         """Return the hash and the text of the job's shared settings, if any process has sent them."""
@@ -199,16 +217,10 @@ class Hub:
                 return settings
         return None
 
-    def _check_author(self, event: Event, site: str) -> None:
-        """Raise `Malformed` if `event` is one that only another site than `site` may send."""
-        author = event["sender"] if "sender" in event else event.get("site", site)
-        if author != site:
-            raise Malformed("an event in the name of another site")
-
     def _count(self, event: Event, process: str) -> int:
         """Add `process` to those of its site that have sent `event`, and return their number."""
         tallies = self._sites[get_site(process)].tallies
-        key = identify_event(event | {"connections": 0, "job": None})
+        key = identify_site_event(event)
         ranks = tallies.pop(key, set()) | {get_rank(process)}
         tallies[key] = ranks
         if len(tallies) > _MAX_TALLIES:
@@ -219,7 +231,7 @@ class Hub:
         job = self.job.apply(event)
         if job == self.job:
             return
-        if event["kind"] in _GROWING and len(job.to_log()) > max(_MAX_JOB_BYTES, len(self.job.to_log())):
+        if isinstance(event, _GROWING) and len(job.to_log()) > max(_MAX_JOB_BYTES, len(self.job.to_log())):
             raise Malformed("an event that makes the job too large")
         self.job = job
         self._on_change(job)

@@ -3,7 +3,7 @@
 A control connection carries JSON text. A site sends objects with one of these "type"s:
 
     beat       its "status", which includes the "time" that the answer echoes
-    event      an "event" of job.py, which takes effect once "size" processes of the site have sent it
+    event      an "event" of log/events.py, which takes effect once "size" processes of the site have sent it
     settings   the "digest" and the "text" of its shared settings
     bye        nothing: the process leaves
 
@@ -16,10 +16,10 @@ import re
 import struct
 from functools import cache
 from types import UnionType
-from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Any, ClassVar, NamedTuple, get_args, get_origin, get_type_hints
 
+from anabranch.sites.log.events import SITE_EVENTS, JobJson
 from anabranch.sites.log.job import MAX_SITE_SIZE, SITE_NAME, Job
-from anabranch.sites.log.verdicts import Arrival
 
 CONTROL_PATH = "/v1/control"
 LANE_PATH = "/v1/lane"
@@ -59,20 +59,7 @@ MAX_FRAME_BYTES = HEADER_BYTES + MAX_PART_BYTES
 _MAX_STRING = 1000
 _PROCESS = re.compile(rf"({SITE_NAME.pattern})#[0-9a-f]{{1,32}}(?:[sx][1-9][0-9]{{0,3}})?#(0|[1-9][0-9]{{0,3}})")
 _Scalar = str | float | bool | None
-_LINK = {"round_trip": float, "connections": int}
-_EVENTS: dict[str, dict[str, Any]] = {
-    "arrive": {"attempt": str, "site": str, "arrival": Arrival},
-    "vote": {"attempt": str, "site": str},
-    "drop": {"attempt": str, "sites": dict[str, str], "is_link": bool | None},
-    "request": {"group": str, "site": str, "turn": int, **_LINK},
-    "admit": {"group": str, "site": str, "sender": str, "transfer": str, "size": int, "limit": int},
-    "cancel": {"transfer": str, "reason": str, "is_link": bool},
-    "call": {"attempt": str, "site": str},
-    "enter": {"attempt": str, "site": str, "limit": int, **_LINK},
-    "claim": {"attempt": str, "job": Job, **_LINK},
-    "resume": {"attempt": str},
-}
-"""The fields of the events that a site may send. The relay makes the others itself."""
+_SITE_EVENTS = {each.kind: each for each in SITE_EVENTS}
 
 
 class Malformed(ValueError):
@@ -126,9 +113,9 @@ def parse_message(text: str) -> dict[str, Any]:
     match message:
         case {"type": "beat", "status": dict(status)}:
             is_valid = len(text) <= MAX_STATUS_BYTES and _fits(status, dict[str, _Scalar | list[_Scalar]])
-        case {"type": "event", "event": {"kind": str(kind)}, "size": int(size)} if kind in _EVENTS:
-            event: Any = message["event"]
-            is_valid = 1 <= size <= MAX_SITE_SIZE and _has_fields(event, _EVENTS[kind] | {"kind": str, "id": str})
+        case {"type": "event", "event": {"kind": str(kind), **fields}, "size": int(size)} if kind in _SITE_EVENTS:
+            content: Any = fields
+            is_valid = 1 <= size <= MAX_SITE_SIZE and _has_fields(content, _get_fields(_SITE_EVENTS[kind]))
         case {"type": "settings", "digest": digest, "text": str()}:
             is_valid = _fits(digest, str)
         case {"type": "bye"}:
@@ -142,7 +129,7 @@ def parse_message(text: str) -> dict[str, Any]:
 
 @cache
 def _get_fields(kind: type) -> dict[str, Any]:
-    return get_type_hints(kind)
+    return {name: hint for name, hint in get_type_hints(kind).items() if get_origin(hint) is not ClassVar}
 
 
 def _has_fields(content: dict[str, Any], fields: dict[str, Any]) -> bool:
@@ -158,7 +145,7 @@ def _fits(value: Any, hint: Any) -> bool:
         return type(value) is list and all(_fits(item, get_args(hint)[0]) for item in value)
     if origin is dict:
         return type(value) is dict and all(_fits(key, str) and _fits(x, get_args(hint)[1]) for key, x in value.items())
-    if hint is Job:
+    if hint is JobJson:
         return type(value) is dict and _has_fields(value, _get_fields(Job))
     if issubclass(hint, tuple):
         hints = _get_fields(hint).values()
