@@ -193,7 +193,7 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
 
     Membership._log, transfer.Intake._receive_state = log_and_write, show_and_receive
     ElasticGroup.attach = write_and_attach
-    return lambda: groups[-1].membership.protocol.position
+    return lambda: groups[-1].membership.position
 
 
 def save(replica: anabranch.Spread, pointer: Path, rank: int, identity: int) -> None:

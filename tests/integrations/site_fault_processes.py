@@ -327,7 +327,7 @@ def unequal_newcomers_catch_up():
 
         def finish_slowly(self, pending):
             outcome = finish(self, pending)
-            (FOLDER / f"round {self.protocol.position.round}").touch()
+            (FOLDER / f"round {self.position.round}").touch()
             time.sleep(0.15 * (len(self.members) < 4))
             return outcome
 

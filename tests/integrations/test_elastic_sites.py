@@ -30,8 +30,8 @@ from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
+from anabranch.strategies.sync import opening
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
-from anabranch.training import site_run
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory
 
@@ -309,7 +309,7 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
         protocols[membership.name] = membership.protocol
         return membership
 
-    monkeypatch.setattr(site_run, "Membership", make_membership)
+    monkeypatch.setattr(opening, "Membership", make_membership)
 
     class Hook(anabranch.Callback):
         def __init__(self, step, action):
@@ -493,13 +493,13 @@ def test_site_that_loads_its_state_late_still_contributes_its_update_in_flight(
     expected = finish(*(start(train, coordinator, n, strategy, before_step=make_hook(n)) for n in (0, 1)))[0]
     enter, start_round = Membership.enter, Membership.start_round
 
-    def enter_until_dropped(self, export, *, is_provisional):
-        step = enter(self, export, is_provisional=is_provisional)
+    def enter_until_dropped(self, export, *, may_load):
+        step = enter(self, export, may_load=may_load)
         client = self.protocol.client
-        if self.name == "0" and is_provisional:
+        if self.name == "0" and client.status.is_provisional:
             wait_until(lambda: client.job.position.round > 0)
             while self.settings.site not in client.job.candidates:
-                step = enter(self, export, is_provisional=True)
+                step = enter(self, export, may_load=True)
         return step
 
     def start_round_late(self, proposal):

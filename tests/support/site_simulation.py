@@ -35,6 +35,7 @@ from anabranch.sites.log.events import Drop
 from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.member import Hooks, Membership, Rejoined
+from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.admission import Admission
 from anabranch.sites.protocol.layout import Layout
@@ -107,9 +108,10 @@ class Trainer:
             system=self.process,
             network=self.process,
         )
-        membership = self.membership = Membership(settings, site.origin, partial(site.reduce, self.process))
-        membership.protocol.max_bytes, membership.protocol.layout = 10_000, self.layout
-        membership.hooks = Hooks(save=self.save, keep=self.keep)
+        reduce = partial(site.reduce, self.process)
+        processes = SiteProcesses(self.rank, settings.site_size, reduce, is_sharded(site.id))
+        membership = self.membership = Membership(settings, site.origin, processes)
+        self._attach(site.origin)
         try:
             self._enter()
             while not self._try(self._train):
@@ -120,7 +122,7 @@ class Trainer:
 
     @property
     def position(self):
-        return self.membership.protocol.position if self.membership else self.site.origin
+        return self.membership.position if self.membership else self.site.origin
 
     def save(self):
         if self.rank == 0 and self.position.round:  # Each weight is a multiple of the first.
@@ -130,11 +132,14 @@ class Trainer:
         self.site.job.referee.note(f"{self.site.name} keeps its state of round {self.position.round}")
         return "kept"
 
+    def _attach(self, position):
+        self.membership.attach_state(position, self.layout, 10_000, Hooks(save=self.save, keep=self.keep))
+
     def _enter(self):
         """Enter as `train` does, with the checkpoint, or as `spread` does, which loads it afterwards."""
         site, membership = self.site, self.membership
         if site.job.loads_late:
-            self._enter_until_member(is_provisional=True)
+            self._enter_until_member(may_load=True)
             self.process.block(site.pace)
             if not site.checkpoint:
                 if not self._try(lambda: membership.confirm_entry(self._export)):
@@ -144,7 +149,7 @@ class Trainer:
         if site.checkpoint and site.checkpoint[0].round >= self.position.round:
             position, self.steps, first = site.checkpoint
             self.weights = first * (self.positions + 1).double()
-            membership.protocol.admission.restore(position)
+            self._attach(position)
         self._enter_until_member()
 
     def _enter_until_member(self, **options):
@@ -173,7 +178,7 @@ class Trainer:
                 if step >= due:
                     self.process.block(seconds := self.site.pace / EVERY)
                     taken += 1
-                    membership.protocol.client.update_status(step=step + 1, step_seconds=seconds)
+                    membership.report_step(step + 1, seconds)
                     due = membership.find_due_step()
             self._run_round(REGULAR, taken / EVERY)
             if self.steps % self.site.job.save_every == 0 or self.site.name not in self.site.job.disks:
@@ -207,15 +212,15 @@ class Trainer:
             return Mean(whole, len(update), 0, lambda slices: {"values": select(assemble(parts), slices)})
 
         checksum = float(self.weights.sum())
-        sample = membership.sum_over_site(checksum) if is_sharded(site.id) else [checksum]
+        sample = membership.processes.sum(checksum) if is_sharded(site.id) else [checksum]
         arrival = Arrival((self.steps + 1) * EVERY, phase, 1, size, 1, share, get_batch(site.name))
         proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward)
         parts, weight = membership.finish_round(membership.start_round(proposal))
         if is_replayed := isinstance(parts, Replay):
             parts = [(route.locate(whole, len(update)), tensors["values"]) for route, tensors in parts.parts]
         total = assemble(parts)
-        if membership.max_over_site(sum(len(values) for _, values in parts) < len(total)) == [1]:
-            membership.join_copies(total)
+        if membership.processes.any(sum(len(values) for _, values in parts) < len(total)):
+            membership.processes.join_copies(total)
         if phase == REGULAR:
             shares = {get_name(member): arrival.share for member, arrival in membership.last.arrivals.items()}
             examples = {name: share * get_batch(name) for name, share in shares.items()}

@@ -16,33 +16,17 @@ from typing import TYPE_CHECKING
 from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
-    from anabranch.sites.log.job import (
-        CLOSING,
-        ENDING,
-        HASH_BITS,
-        REGULAR,
-        Position,
-        is_sharded,
-        make_site_id,
-        make_token,
-    )
+    from anabranch.sites.log.job import CLOSING, ENDING, HASH_BITS, REGULAR, Position, make_token
     from anabranch.sites.log.pace import StepClock, describe_balance
     from anabranch.sites.log.verdicts import Arrival
-    from anabranch.sites.member import (
-        Hooks,
-        Membership,
-        Record,
-        Rejoined,
-        Round,
-        check_fixed_options,
-        check_site_options,
-    )
+    from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
+    from anabranch.sites.processes import SiteProcesses
     from anabranch.sites.protocol.layout import Layout
     from anabranch.sites.protocol.mesh import Mesh, Route
     from anabranch.sites.protocol.rounds import Proposal, RoundFunction
     from anabranch.sites.protocol.transfer import Mean, Replay, State
-    from anabranch.sites.settings import SiteSettings, find_coordinator
+    from anabranch.sites.settings import SiteSettings, check_fixed_options, check_site_options, find_coordinator
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.tokens import (
         Relay,
@@ -74,6 +58,7 @@ __all__ = [
     "Round",
     "RoundFunction",
     "Route",
+    "SiteProcesses",
     "SiteSettings",
     "State",
     "StepClock",
@@ -84,8 +69,6 @@ __all__ = [
     "find_coordinator",
     "find_relay",
     "is_relay_address",
-    "is_sharded",
-    "make_site_id",
     "make_token",
     "parse_relay_address",
 ]
@@ -93,16 +76,17 @@ __all__ = [
 export_lazily(
     __name__,
     {
-        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Position is_sharded make_site_id make_token",
+        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Position make_token",
         "sites.log.pace": "StepClock describe_balance",
         "sites.log.verdicts": "Arrival",
-        "sites.member": "Hooks Membership Record Rejoined Round check_fixed_options check_site_options",
+        "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
+        "sites.processes": "SiteProcesses",
         "sites.protocol.layout": "Layout",
         "sites.protocol.mesh": "Mesh Route",
         "sites.protocol.rounds": "Proposal RoundFunction",
         "sites.protocol.transfer": "Mean Replay State",
-        "sites.settings": "SiteSettings find_coordinator",
+        "sites.settings": "SiteSettings check_fixed_options check_site_options find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address parse_relay_address",
     },

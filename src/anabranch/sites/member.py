@@ -1,6 +1,7 @@
 """The calls with which a site (a group of processes with one model copy) joins a job and synchronizes with others.
 
-The methods of `Membership` are collective over the site's processes.
+`Membership` is the only interface for training code. Its methods are collective over the site's processes, except those
+that only report something.
 """
 
 import hashlib
@@ -11,25 +12,26 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-import torch
 from torch import Tensor
 from torch.distributed import PrefixStore
 
-from anabranch.comm.base import Communicator, Op
+from anabranch.comm.base import Communicator, LinkUsage
 from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
-from anabranch.errors import UsageError, flag
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
-from anabranch.sites.log.job import REGULAR, SITE_NAME, Commit, Job, Position, get_name, is_sharded
+from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Position, get_name
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.progress import ProgressMeter
+from anabranch.sites.processes import SiteProcesses
+from anabranch.sites.protocol.layout import Layout
 from anabranch.sites.protocol.rounds import Committed, Proposal, Received, RoundProtocol
 from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
+from anabranch.sites.settings import check_fixed_options as check_fixed_options  # deprecated
+from anabranch.sites.settings import check_site_options as check_site_options  # deprecated
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
-from anabranch.sites.transport.relay.tokens import is_relay_address
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
@@ -84,35 +86,26 @@ class Round(NamedTuple):
     replay: Replay | None = None
 
 
-def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
-    """Raise a `UsageError` if an option for multi-site training is invalid. None is always valid.
+class _WaitFlags(NamedTuple):
+    """What a process knows of the work for which it waits. The site acts on those that any of its processes has set.
 
-    `name` is the name of this site, `min_replicas` is the number of sites below which training waits, and `deadline` is
-    the number of seconds to wait for a slow site.
+    Attributes:
+        is_running: Its work has not ended.
+        is_outside: It waits to become a member.
+        lacks_state: The job cannot go on until this site, or another, has loaded a saved state.
+        is_blocked: It can name what it waits for, such as the coordinator or more sites.
+        may_stop: The wait has lasted so long that a signal should end it.
+        has_state: Its work has ended with the state of another site.
+        has_other_outcome: Its work has ended in any other way.
     """
-    if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
-        raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
-    if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
-        raise UsageError(f"{flag('min_replicas')} must be an integer of at least 1, got {min_replicas!r}.")
-    if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
-        raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
 
-
-def check_fixed_options(min_replicas: int | None, deadline: float | None, address: object = None) -> None:
-    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all.
-
-    `min_replicas`, the number of sites, must be set. `deadline`, the time to wait for a slow site, must be None. The
-    coordinator's `address` must not be that of a relay.
-    """
-    if is_relay_address(address):
-        raise UsageError(
-            "allreduce cannot run through the relay at an https:// address, since each step would cross it. Use "
-            "diloco, or a coordinator without keys in a private network."
-        )
-    if min_replicas is None:
-        raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
-    if deadline is not None:
-        raise UsageError(f"allreduce cannot leave out a slow site. Remove {flag('deadline')}, or use diloco.")
+    is_running: bool = False
+    is_outside: bool = False
+    lacks_state: bool = False
+    is_blocked: bool = False
+    may_stop: bool = False
+    has_state: bool = False
+    has_other_outcome: bool = False
 
 
 class Membership:
@@ -123,7 +116,7 @@ class Membership:
     Args:
         settings: The coordinator's address, the site's name and the job's options.
         position: The identifier of the training state that the site starts with.
-        reduce: Function that reduces a CPU tensor over the processes of the site.
+        processes: The processes of the site.
         record: Function that receives each entry of the membership log. Default: append it to the attribute `log`.
 
     Attributes:
@@ -140,13 +133,14 @@ class Membership:
         self,
         settings: SiteSettings,
         position: Position,
-        reduce: Callable[[Tensor, Op], None],
+        processes: SiteProcesses,
         record: Callable[[Record], None] | None = None,
     ) -> None:
         self.settings = settings
+        self.processes = processes
         self.protocol = RoundProtocol(settings, position)
         self.name = get_name(settings.site)
-        self.hooks = Hooks()
+        self._hooks = Hooks()
         self.progress = ProgressMeter(self.protocol.client, self.protocol.meter)
         self._members = [self.name]
         self.has_left = False
@@ -160,7 +154,7 @@ class Membership:
         self._has_deadline = settings.deadline is not None  # whether any member has one
         self._refreshed_at = 0.0
         self.log: list[Record] = []
-        self._reduce = reduce
+        self._is_provisional = True  # until the site has loaded a state or has begun to train
         self._record = record or self.log.append
         self._blocked_since: float | None = None
         self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
@@ -178,27 +172,53 @@ class Membership:
         is_current = job and self.settings.site_size == 1 and not self.has_left and self.settings.site in job.members
         return [get_name(member) for member in job.members] if job and is_current else self._members
 
+    @property
+    def position(self) -> Position:
+        """The identifier of the training state that the site holds."""
+        return self.protocol.position
+
+    @property
+    def link_usage(self) -> LinkUsage:
+        """The bytes that this process has sent in its rounds, and the seconds that this took."""
+        return self.protocol.meter.read()
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether this process sends the state or the rounds to a newcomer."""
+        return self.protocol.is_sending
+
     def close(self) -> None:
         """Leave the training job and close this process's connections, without waiting for any other process."""
         self.protocol.close()
 
-    def max_over_site(self, *numbers: int) -> list[int]:
-        """Return the maximum of each of the `numbers` over all processes of this site."""
-        self._reduce(values := torch.tensor(numbers, dtype=torch.int64, device="cpu"), "max")
-        return values.tolist()
+    def attach_state(self, position: Position, layout: Layout | None, max_bytes: int, hooks: Hooks) -> None:
+        """Describe the training state that the site now holds. Call it again whenever that has been replaced.
 
-    def sum_over_site(self, *numbers: float) -> list[float]:
-        """Return the sum of each of the `numbers` over all processes of this site."""
-        self._reduce(values := torch.tensor(numbers, dtype=torch.float64, device="cpu"), "sum")
-        return values.tolist()
-
-    def join_copies(self, x: Tensor) -> None:
-        """Complete the flat CPU tensor `x`, if each process of the site holds the model, and has filled in its cells.
-
-        The rest of `x` must be zero.
+        Args:
+            position: The identifier of the state.
+            layout: The part of the flat weights that this process holds, or None if it can meet only equal sites.
+            max_bytes: The size of the largest state that this process accepts from another site.
+            hooks: The functions that save the state while the site waits.
         """
-        if self.settings.site_size > 1 and not is_sharded(self.settings.site) and x.numel():
-            self._reduce(x.view(torch.uint8), "sum")  # A sum of numbers would lose the sign of a zero.
+        self._hooks = hooks
+        self.protocol.layout = layout
+        self.protocol.max_bytes = max_bytes
+        self.protocol.admission.restore(position)
+
+    def offer_state(self, saved_round: int) -> bool:
+        """Return whether to load a state that was saved after that round, which is not so if the job is beyond it."""
+        self._is_provisional = False
+        # The others may stop waiting for a newer state from this site. If it brings one, `attach_state` tells them.
+        if saved_round <= self.position.round:
+            self.protocol.client.update_status(is_trained=True, is_provisional=False)
+        return saved_round >= self.position.round
+
+    def report_step(self, step: int, seconds: float | None = None) -> None:
+        """Tell the other sites that this one has taken that many steps, of which the last has taken some `seconds`."""
+        if seconds is None:
+            self.protocol.client.update_status(step=step)
+        else:
+            self.protocol.client.update_status(step=step, step_seconds=seconds)
 
     def find_due_step(self) -> int:
         """Return the step up to which this site should skip, because others wait for it there, or 0. Call it often."""
@@ -213,12 +233,12 @@ class Membership:
         steps = [0]
         if (job := client.job) and settings.site in job.members:
             steps = [job.due_step, *(arrival.step for arrival in job.arrivals.values() if self._is_late)]
-        step = max(steps) if settings.site_size == 1 else self.max_over_site(max(steps))[0]
+        step = max(steps) if settings.site_size == 1 else self.processes.max(max(steps))[0]
         if step:
             client.update_status(skips_to=step)
         return step
 
-    def enter(self, export: Export, *, is_provisional: bool = False) -> int:
+    def enter(self, export: Export, *, may_load: bool = False) -> int:
         """Wait until this site is a member of the job and the job has enough sites to train.
 
         Sites that ask to join meanwhile are admitted, and are sent the step count and tensors that `export` returns.
@@ -226,12 +246,14 @@ class Membership:
         the job has committed more rounds since, return the step of the next, which the site must first apply without
         training. Otherwise return 0.
 
-        With `is_provisional`, the caller may still load a saved state. The site then does not wait for another that
-        has one, and `confirm_entry` must be called when it begins to train.
+        With `may_load`, the entry is provisional until the caller offers a saved state or trains. The site then does
+        not wait for another that has such a state, and `confirm_entry` must be called when it begins to train.
         """
         began = self._system.now()
         protocol = self.protocol
         admission = protocol.admission
+        is_provisional = self._is_provisional and may_load
+        self._is_provisional = is_provisional
         protocol.client.update_status(is_provisional=is_provisional)
         if replay := self._find_replay():
             return replay.commit.step
@@ -249,7 +271,7 @@ class Membership:
             # A provisional site must not wait for a member that is itself about to load its state.
             missing = self.settings.min_replicas - len(job.members if is_provisional else current)
             awaits_state = missing <= 0 and not is_provisional and admission.awaits_newer_state(job, current)
-            missing, is_awaiting = self.max_over_site(max(missing, 0), awaits_state)
+            missing, is_awaiting = self.processes.max(max(missing, 0), awaits_state)
             self.admit(export, is_idle=True)
             protocol.report_missing_sites(job, missing, awaits_state=bool(is_awaiting))
             if not (missing or is_awaiting):
@@ -268,12 +290,14 @@ class Membership:
         return 0
 
     def confirm_entry(self, export: Export) -> None:
-        """Complete a provisional `enter`, now that the site has the state with which it will train."""
-        client = self.protocol.client
-        client.update_status(is_provisional=False)
-        job = client.job
-        is_member = job is not None and self.settings.site in job.members and job.position == self.protocol.position
-        if self.max_over_site(not is_member or bool(job and job.expected)) == [1]:
+        """Complete `enter` if it was provisional, now that the site has the state with which it will train."""
+        if not self._is_provisional:
+            return
+        self._end_provisional()
+        job = self.protocol.client.job
+        is_member = job is not None and self.settings.site in job.members and job.position == self.position
+        awaits_state = job is not None and job.expected > 0
+        if self.processes.any(awaits_state or not is_member):
             self.enter(export)
 
     def start_round(self, proposal: Proposal) -> Round:
@@ -281,6 +305,8 @@ class Membership:
 
         `proposal` describes this process's update and has the function that exchanges it.
         """
+        if proposal.arrival.phase != CLOSING:  # The site trains, and the round itself waits for whatever it lacks.
+            self._end_provisional()
         if replay := self._find_replay():
             if (replay.commit.step, REGULAR) == proposal.arrival[:2]:
                 return Round(lambda: None, proposal, Future(), replay)
@@ -304,7 +330,7 @@ class Membership:
             self.protocol.use_message(Job(position=replay.position))
             self._followed = replay.position
             return replay, _compute_mean_weight(replay.commit)
-        before = self.protocol.position
+        before = self.position
         began = self._system.now()
         outcome = self._await(pending.work, pending.future)
         self._blocked_since = None
@@ -313,7 +339,7 @@ class Membership:
         sites = [self.settings.site, *(outcome.job.members if outcome else ())]
         statuses = [self.protocol.client.get_heartbeat(site).status for site in sites]
         has_deadline = self.settings.deadline is not None or any(status.has_deadline for status in statuses)
-        has_missed, self._has_deadline = map(bool, self.max_over_site(outcome is None, has_deadline))
+        has_missed, self._has_deadline = map(bool, self.processes.max(outcome is None, has_deadline))
         if has_missed or outcome is None:
             if not self.has_left:
                 self._warn(
@@ -359,16 +385,16 @@ class Membership:
         is not training, so that it takes any newcomer.
         """
         protocol = self.protocol
-        if self.has_left or not self._broadcast_in_site(bool(protocol.choose_newcomer(is_idle=is_idle)))[0]:
+        if self.has_left or not self.processes.broadcast(bool(protocol.choose_newcomer(is_idle=is_idle)))[0]:
             return
         began = self._system.now()
         state = export()
         job = protocol.client.job
         newcomer = protocol.choose_newcomer(is_idle=is_idle) if job and job.position == protocol.position else ""
-        token, _, receiver = self._share_text(f"{self._system.make_token()} {newcomer}").partition(" ")
+        token, _, receiver = self.processes.broadcast_text(f"{self._system.make_token()} {newcomer}").partition(" ")
         if receiver:
             start = protocol.prepare_feed(f"transfer {token}", receiver, state)
-            self.max_over_site(0)  # All processes have their copies before the newcomer waits for them.
+            self.processes.max(0)  # All processes have their copies before the newcomer waits for them.
             start()
         self.waited += self._system.now() - began
 
@@ -388,7 +414,7 @@ class Membership:
             members = sorted(self._members)
         self._members = members
         timeout = read_join_seconds()
-        key = hashlib.sha256(f"{self.protocol.position} {settings.site_rank}".encode()).hexdigest()
+        key = hashlib.sha256(f"{self.position} {settings.site_rank}".encode()).hexdigest()
         store = PrefixStore(key, settings.coordinator.connect(timeout))
         comm = TorchCommunicator.connect(
             Rendezvous(store, members.index(self.name), len(members), self.protocol.address, timeout)
@@ -396,13 +422,25 @@ class Membership:
         with sharing_errors(TorchSession(comm), load_backend("torch")):
             yield comm
 
+    def max_over_site(self, *numbers: int) -> list[int]:  # deprecated
+        """Call `SiteProcesses.max`."""
+        return self.processes.max(*numbers)
+
+    def sum_over_site(self, *numbers: float) -> list[float]:  # deprecated
+        """Call `SiteProcesses.sum`."""
+        return self.processes.sum(*numbers)
+
+    def join_copies(self, x: Tensor) -> None:  # deprecated
+        """Call `SiteProcesses.join_copies`."""
+        self.processes.join_copies(x)
+
     def _find_replay(self) -> Replay | None:
         """Return the next round that this site must apply to catch up with the job, or None if it follows none."""
-        if self.is_following and self.protocol.position != self._followed:  # A saved state was loaded meanwhile.
+        if self.is_following and self.position != self._followed:  # A saved state was loaded meanwhile.
             self._stop_following()
         if self.is_following and self._replay is None:
             replay = self._await(self.protocol.wait_for_replay)
-            has_ended, is_late = self.max_over_site(replay is None, self.protocol.is_late)
+            has_ended, is_late = self.processes.max(replay is None, self.protocol.is_late)
             self._replay = replay
             self._is_late = bool(is_late)
             if has_ended:
@@ -414,18 +452,9 @@ class Membership:
         self._replay = None
         self.protocol.stop_receiving()
 
-    def _share_text(self, text: str) -> str:
-        """Return the `text` of the site's first process, on all of its processes."""
-        [length] = self._broadcast_in_site(len(text))
-        return "".join(map(chr, self._broadcast_in_site(*map(ord, text[:length].ljust(length))))) if length else ""
-
-    def _broadcast_in_site(self, *numbers: int) -> list[int]:
-        """Return the `numbers` of the site's first process, on all of its processes."""
-        values = torch.tensor(numbers, device="cpu").long()
-        if self.settings.site_rank != 0:
-            values.zero_()
-        self._reduce(values, "sum")
-        return values.tolist()
+    def _end_provisional(self) -> None:
+        self._is_provisional = False
+        self.protocol.client.update_status(is_provisional=False)
 
     def _await(
         self, work: Callable[[], T], future: Future[T] | None = None, cancel: Callable[[], None] | None = None
@@ -437,36 +466,53 @@ class Membership:
         """
         future = future or self._system.start(work)
         began = self._system.now()
-        protocol = self.protocol
-        admission = protocol.admission
+        admission = self.protocol.admission
         while True:
             self._system.wait([future], _CHECK_SECONDS)
             is_done = future.done()
-            outcome = future.result() if is_done else None  # An error reaches the other processes as any other does.
-            has_state = isinstance(outcome, Received)
+            outcome = None
+            if is_done:
+                outcome = future.result()  # An error reaches the other processes as any other does.
             missing_round = admission.missing_round
-            job = protocol.client.job
-            # Members that wait for a newer state within a round admit nobody, so this site must first load its own.
-            is_awaited = bool(admission.is_outside and job and job.expected and job.arrivals)
-            flags = [True, admission.is_outside, missing_round > 0 or is_awaited, bool(protocol.waiting_for)]
-            is_long = self._system.now() - began > _STOP_SECONDS
-            is_running, is_outside, lacks_state, is_blocked, may_stop, any_state, any_other = self.max_over_site(
-                *(flag and not is_done for flag in flags), is_long, has_state, is_done and not has_state
-            )
-            if not (is_running or (any_state and any_other)):
+            own_flags = self._describe_wait(outcome, is_done=is_done, seconds=self._system.now() - began)
+            flags = _WaitFlags(*map(bool, self.processes.max(*own_flags)))
+            # The processes may go on only with the same kind of outcome, or they would hold different states.
+            is_divided = flags.has_state and flags.has_other_outcome
+            if not (flags.is_running or is_divided):
                 self.waited += self._system.now() - began
                 self._show_warnings()
                 return future.result()
-            if lacks_state and cancel:
+            if flags.lacks_state and cancel:
                 cancel()
                 continue
             if missing_round:
                 admission.warn_untrained(missing_round)
             # If another process has missed the outcome, the site must do without it.
-            is_stale = isinstance(outcome, Received) and (any_other or protocol.has_lost(outcome))
-            if is_stale or (is_done and is_outside and not has_state):
+            if isinstance(outcome, Received):
+                must_repeat = flags.has_other_outcome or self.protocol.has_lost(outcome)
+            else:
+                must_repeat = is_done and flags.is_outside
+            if must_repeat:
                 future = self._system.start(work)
-            self._handle_wait(is_blocked=bool(is_blocked), may_stop=bool(may_stop), saves=self._has_entered)
+            self._handle_wait(is_blocked=flags.is_blocked, may_stop=flags.may_stop, saves=self._has_entered)
+
+    def _describe_wait(self, outcome: object, *, is_done: bool, seconds: float) -> _WaitFlags:
+        """Return this process's flags after a wait of some `seconds`. If its work `is_done`, it has an `outcome`."""
+        may_stop = seconds > _STOP_SECONDS
+        if is_done:
+            has_state = isinstance(outcome, Received)
+            return _WaitFlags(may_stop=may_stop, has_state=has_state, has_other_outcome=not has_state)
+        admission = self.protocol.admission
+        job = self.protocol.client.job
+        # Members that wait for a newer state within a round admit nobody, so this site must first load its own.
+        is_awaited = bool(admission.is_outside and job and job.expected and job.arrivals)
+        return _WaitFlags(
+            is_running=True,
+            is_outside=admission.is_outside,
+            lacks_state=admission.missing_round > 0 or is_awaited,
+            is_blocked=bool(self.protocol.waiting_for),
+            may_stop=may_stop,
+        )
 
     def _handle_wait(self, *, is_blocked: bool, may_stop: bool, saves: bool) -> None:
         """Report a long wait for other sites to the user, and check for a stop signal. Call this regularly in a wait.
@@ -482,7 +528,7 @@ class Membership:
             self._blocked_since = self._system.now()
             self._wait_level = 0
         seconds = 0.0 if self._blocked_since is None else self._system.now() - self._blocked_since
-        [level] = self._broadcast_in_site((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
+        [level] = self.processes.broadcast((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
             self._wait_level = level
             missing = self.protocol.waiting_for or "the other sites"
@@ -492,12 +538,12 @@ class Membership:
                     least = format_count(self.settings.min_replicas, "site")
                     self._report(f"The job needs {least} (--min-sites, or min_sites in Python).")
                 if saves:
-                    self.hooks.save()
+                    self._hooks.save()
             else:
                 limit = f"After {read_join_seconds():,.0f} s without progress, this is an error ({JOIN_SECONDS})."
                 self._warn(f"Still waiting for {missing}. {limit}")
         if is_blocked or may_stop:
-            self.hooks.check_stop()
+            self._hooks.check_stop()
 
     def _accept(self, received: Received) -> Rejoined:
         job = received.job
@@ -505,12 +551,12 @@ class Membership:
         sender = get_name(received.sender)
         steps, tensors, spans = received.state
         for name in spans:
-            self.join_copies(tensors[name])
+            self.processes.join_copies(tensors[name])
         text = f"Site {self.name} has joined at step {steps:,}, with the state of {sender}."
-        if self.max_over_site(self.protocol.admission.is_displaced_by(job)) == [1]:
-            path = self.hooks.keep(steps)
+        if self.processes.any(self.protocol.admission.is_displaced_by(job)):
+            path = self._hooks.keep(steps)
             location = f" It is kept in {path}." if path else ""
-            rounds = self.protocol.position.round
+            rounds = self.position.round
             self._warn(
                 f"The job has continued from another state than this site's of round {rounds:,}.{location} {text}"
             )
@@ -562,7 +608,7 @@ class Membership:
             logger.info(escape_unprintable(text))
 
     def _log(self, kind: str, **entry: object) -> None:
-        _, number, history = self.protocol.position
+        _, number, history = self.position
         self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})
 
 

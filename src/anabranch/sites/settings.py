@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from anabranch.sites.log.job import get_size, is_sharded
+from anabranch.errors import UsageError, flag
+from anabranch.sites.log.job import SITE_NAME, get_size, is_sharded
 from anabranch.sites.system import System
 from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.store_client import Coordinator
-from anabranch.sites.transport.relay.tokens import Relay, find_relay
+from anabranch.sites.transport.relay.tokens import Relay, find_relay, is_relay_address
 
 _MAX_PUBLISHED = 5000  # A model has a setting for each parameter, and a `TCPStore` refuses a value above 8 MiB.
 _MAX_DESCRIBED = 3
@@ -30,6 +31,37 @@ def find_coordinator(
     The first needs a `token`, which may also be in `token_file` or in the environment.
     """
     return find_relay(address, token_file=token_file, token=token) or Coordinator.find(address)
+
+
+def check_site_options(name: object, min_replicas: object, deadline: object) -> None:
+    """Raise a `UsageError` if an option for multi-site training is invalid. None is always valid.
+
+    `name` is the name of this site, `min_replicas` is the number of sites below which training waits, and `deadline` is
+    the number of seconds to wait for a slow site.
+    """
+    if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
+        raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
+    if min_replicas is not None and not (type(min_replicas) is int and min_replicas >= 1):
+        raise UsageError(f"{flag('min_replicas')} must be an integer of at least 1, got {min_replicas!r}.")
+    if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
+        raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
+
+
+def check_fixed_options(min_replicas: int | None, deadline: float | None, address: object = None) -> None:
+    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all.
+
+    `min_replicas`, the number of sites, must be set. `deadline`, the time to wait for a slow site, must be None. The
+    coordinator's `address` must not be that of a relay.
+    """
+    if is_relay_address(address):
+        raise UsageError(
+            "allreduce cannot run through the relay at an https:// address, since each step would cross it. Use "
+            "diloco, or a coordinator without keys in a private network."
+        )
+    if min_replicas is None:
+        raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
+    if deadline is not None:
+        raise UsageError(f"allreduce cannot leave out a slow site. Remove {flag('deadline')}, or use diloco.")
 
 
 @dataclass(frozen=True)

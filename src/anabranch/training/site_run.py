@@ -4,7 +4,7 @@ import json
 import time
 import zlib
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
@@ -14,7 +14,6 @@ import torch
 from torch import nn
 
 from anabranch.comm.base import Communicator, get_link_usage, get_untimed
-from anabranch.comm.tensors import broadcast_text
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
 from anabranch.errors import StorageError, UsageError, flag
@@ -23,19 +22,17 @@ from anabranch.seeding import derive_seed
 from anabranch.sites import (
     Hooks,
     Membership,
-    Position,
     ProgressMeter,
     Record,
-    SiteSettings,
+    SiteProcesses,
     find_coordinator,
-    make_site_id,
-    make_token,
 )
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.opening import open_site
 from anabranch.strategies.sync.shared_settings import (
     FROZEN_SETTING,
     describe_module,
@@ -143,10 +140,12 @@ class SiteRun:
         task = make_task(journal.restored(name))
         journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
         with ExitStack() as undo:
-            shares_outer = are_outer_settings_shared(strategy, self.replica.get_full_model(network))
-            membership = undo.enter_context(closing(self._join(strategy, network, task, shares_outer=shares_outer)))
+            module = self.replica.get_full_model(network)
+            shares_outer = are_outer_settings_shared(strategy, module)
+            membership = self._open(strategy, module, self._describe_settings(strategy, module, task, shares_outer))
+            undo.callback(membership.close)
             journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
-            membership.protocol.client.update_status(total_steps=task.total_steps)
+            membership.progress.report_length(task.total_steps)
             batch = task.shard.batch_size
             sites = ElasticGroup(membership, partial(list_buffers, network), undo, len(task.shard), batch)
 
@@ -161,22 +160,23 @@ class SiteRun:
 
             def keep(step: int) -> str:
                 sites.save(comm)
-                return self._keep_checkpoint(f"round-{membership.protocol.position.round}", step)
+                return self._keep_checkpoint(f"round-{membership.position.round}", step)
 
             def run_strategy() -> None:
                 nonlocal strategy
-                sites.attach(task, get_roles(task), self._list_shapes(network, task))
+                sites.attach(
+                    task, get_roles(task), self._list_shapes(network, task), Hooks(begin_wait, check_stop, keep)
+                )
                 if shares_outer:
                     strategy = self._adopt_outer_settings(strategy, task)
                 for _ in iter_steps(strategy, task, comm):
                     pass
 
-            membership.hooks = Hooks(begin_wait, check_stop, keep)
             while received := sites.catch_new_state(run_strategy):
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)
             sites.close()
-            usage = membership.protocol.meter.read()
+            usage = membership.link_usage
             waited = membership.waited
             if sites.fixed:
                 usage = get_link_usage(sites.fixed) or usage
@@ -193,33 +193,39 @@ class SiteRun:
             self.folder.write_config(self.folder.read_config().with_options(**settings))
         return adopted
 
-    def _join(self, strategy: Strategy, network: nn.Module, task: Task, *, shares_outer: bool) -> Membership:
+    def _open(self, strategy: Strategy, module: nn.Module, shared_settings: dict[str, str]) -> Membership:
         options = self.run.config.parallel
         ranks = get_untimed(self.ranks)
-        token = broadcast_text(ranks, make_token())
+        is_divided_otherwise = ranks.size > 1 and not self.replica.sharding  # as under tensor parallelism
+        return open_site(
+            find_coordinator(options.join, token_file=options.token_file),
+            self._name,
+            SiteProcesses(ranks.rank, ranks.size, ranks.allreduce, is_sharded=True),
+            strategy,
+            shared_settings,
+            min_sites=options.min_replicas,
+            deadline=options.deadline,
+            needs_equal_sites=needs_equal_sites(strategy, module) or is_divided_otherwise,
+            remedies=_REMEDIES,
+            record=self._record,
+        )
+
+    def _describe_settings(
+        self, strategy: Strategy, module: nn.Module, task: Task, shares_outer: bool
+    ) -> dict[str, str]:
+        """Return all that the sites must share. Its order is part of the hash that sites of other releases compare."""
         is_fixed = exchange_of(strategy).sites == "fixed"
         shared_settings = describe_strategy(strategy, "join") | self._describe_options(task, is_fixed=is_fixed)
-        for name in OUTER_OPTIONS if shares_outer else ():
-            del shared_settings[name]
-        module = self.replica.get_full_model(network)
+        if shares_outer:  # A newcomer adopts them with the state.
+            for name in OUTER_OPTIONS:
+                del shared_settings[name]
         if sharding := self.replica.sharding:
             frozen = dict(sharding.frozen)
         else:
             frozen = {name: compute_digest(p) for name, p in module.named_parameters() if not p.requires_grad}
         shared_settings |= describe_module(module, None)
         shared_settings[FROZEN_SETTING] = _hash_text(json.dumps(frozen, sort_keys=True))
-        settings = SiteSettings(
-            find_coordinator(options.join, token_file=options.token_file),
-            make_site_id(self._name, token, ranks.size, is_sharded=True),
-            shared_settings,
-            options.min_replicas or 1,
-            options.deadline,
-            is_fixed=is_fixed,
-            site_rank=ranks.rank,
-            needs_equal_sites=needs_equal_sites(strategy, module) or (ranks.size > 1 and not sharding),
-            remedies=_REMEDIES,
-        )
-        return Membership(settings, Position(int(token, 16), 0, 0), ranks.allreduce, self._record)
+        return shared_settings
 
     def _list_shapes(self, network: nn.Module, task: Task) -> Sequence[torch.Size]:
         """Return the shapes of the parameters in the flat weights, before any sharding."""

@@ -3,18 +3,17 @@
 import os
 import platform
 import re
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 
-import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from anabranch.comm.base import Communicator, Op
+from anabranch.comm.base import Communicator
 from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
@@ -25,44 +24,21 @@ from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.sites import (
     Coordinator,
     Membership,
-    Position,
     Rejoined,
     Relay,
-    SiteSettings,
+    SiteProcesses,
     State,
     check_fixed_options,
     check_site_options,
     find_coordinator,
-    make_site_id,
     make_token,
 )
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.opening import CommonLaunch, open_site
 from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy, needs_equal_sites
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
-
-
-@dataclass(frozen=True)
-class _SiteProcesses:
-    """The processes that train one model copy together: this one's `rank`, their number `size`, and their allreduce."""
-
-    rank: int = 0
-    size: int = 1
-    reduce: Callable[[Tensor, Op], None] = lambda *_: None
-    is_sharded: bool = False
-
-    def make_id(self, name: str, token: str) -> str:
-        """Return the ID of the site with that `name`."""
-        return make_site_id(name, token, self.size, is_sharded=self.is_sharded)
-
-    def share_text(self, text: str) -> str:
-        """Return the `text` of the site's first process, on all of its processes. It may have up to 256 bytes."""
-        codes = torch.tensor(list(text.encode().ljust(256)), device="cpu")
-        if self.rank != 0:
-            codes.zero_()
-        self.reduce(codes, "sum")
-        return bytes(codes.tolist()).decode().strip()
 
 
 @dataclass(frozen=True)
@@ -132,11 +108,8 @@ class ElasticOptions:
         processes = _connect_site(shards, self.process_group or _find_ddp_group(module), undo)
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
         own_name = coordinator.choose_name(self.site) if isinstance(coordinator, Relay) else self.site or default_name
-        name = processes.share_text(own_name)
-        token = processes.share_text(make_token())
-        membership = self._open(
-            module, strategy, processes, undo, SiteSettings(coordinator, processes.make_id(name, token), {}), token
-        )
+        membership = self._open(coordinator, processes.broadcast_text(own_name), processes, module, strategy)
+        undo.callback(membership.close)
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
                 return undo.enter_context(membership.connect_fixed(lambda: State(0, {}))), None
@@ -162,36 +135,36 @@ class ElasticOptions:
         ranks = range(comm.size) if self.process_group is None else dist.get_process_group_ranks(self.process_group)
         is_inside_site = ddp is not None and len({*dist.get_process_group_ranks(ddp)} & {*ranks}) == 1
         processes = _connect_site(shards, ddp if is_inside_site else None, undo)
-        token = processes.share_text(broadcast_text(comm, make_token()))
-        initial_sites = [processes.make_id(str(number), token) for number in range(comm.size)]
-        rank = comm.rank
-        address = run_rendezvous(self.process_group).address
+        token = processes.broadcast_text(broadcast_text(comm, make_token()))
+        common = CommonLaunch(comm.size, token, run_rendezvous(self.process_group).address)
+        name = str(comm.rank)
         launch.close()
         coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))
-        settings = SiteSettings(coordinator, initial_sites[rank], {}, initial_sites=initial_sites, address=address)
-        membership = self._open(module, strategy, processes, undo, settings, token)
+        membership = self._open(coordinator, name, processes, module, strategy, common)
+        undo.callback(membership.close)
         return TorchCommunicator.single(), self._make_elastic_group(module, membership, undo)
 
     def _open(
         self,
+        coordinator: Coordinator | Relay,
+        name: str,
+        processes: SiteProcesses,
         module: nn.Module,
         strategy: Strategy,
-        processes: _SiteProcesses,
-        undo: ExitStack,
-        base: SiteSettings,
-        token: str,
+        launch: CommonLaunch | None = None,
     ) -> Membership:
         shared_settings = describe_strategy(strategy, self._option) | {"min_sites": str(self.min_replicas or 1)}
-        settings = replace(
-            base,
-            shared_settings=shared_settings | describe_module(module, processes.reduce),
-            min_replicas=self.min_replicas or 1,
+        return open_site(
+            coordinator,
+            name,
+            processes,
+            strategy,
+            shared_settings | describe_module(module, processes.allreduce),
+            min_sites=self.min_replicas,
             deadline=self.deadline,
-            is_fixed=exchange_of(strategy).sites == "fixed",
-            site_rank=processes.rank,
             needs_equal_sites=needs_equal_sites(strategy, module),
+            launch=launch,
         )
-        return undo.enter_context(closing(Membership(settings, Position(int(token, 16), 0, 0), processes.reduce)))
 
     def _make_elastic_group(self, module: nn.Module, membership: Membership, undo: ExitStack) -> ElasticGroup:
         return ElasticGroup(
@@ -203,11 +176,11 @@ def _find_ddp_group(module: nn.Module) -> dist.ProcessGroup | None:
     return next((part.process_group for part in module.modules() if isinstance(part, DistributedDataParallel)), None)
 
 
-def _connect_site(shards: ShardGroup | None, group: dist.ProcessGroup | None, undo: ExitStack) -> _SiteProcesses:
+def _connect_site(shards: ShardGroup | None, group: dist.ProcessGroup | None, undo: ExitStack) -> SiteProcesses:
     if shards:
         ranks = shards.mesh.mesh.flatten().tolist()
-        return _SiteProcesses(ranks.index(dist.get_rank()), len(ranks), shards.allreduce, is_sharded=True)
+        return SiteProcesses(ranks.index(dist.get_rank()), len(ranks), shards.allreduce, is_sharded=True)
     if group is None or group.size() == 1:
-        return _SiteProcesses()
+        return SiteProcesses()
     comm = undo.enter_context(open_session("torch", group, find_timeout(group).total_seconds()))
-    return _SiteProcesses(comm.rank, comm.size, comm.allreduce)
+    return SiteProcesses(comm.rank, comm.size, comm.allreduce)

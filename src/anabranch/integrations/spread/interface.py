@@ -384,9 +384,7 @@ class Spread:
         It is None unless the ranks use the transport for high-latency links between sites. Read it before `finish`. For
         the time that training has spent waiting for communication, see `comm.time_spent()`.
         """
-        return (
-            self._elastic_group.membership.protocol.meter.read() if self._elastic_group else get_link_usage(self.comm)
-        )
+        return self._elastic_group.membership.link_usage if self._elastic_group else get_link_usage(self.comm)
 
     def report_progress(self, loss: float | Tensor, *, tokens: int = 0) -> None:
         """Show the training loss and the speed of this site on the coordinator's status page and in `anabranch status`.

@@ -249,7 +249,11 @@ class Runner:
                 pass
 
         if self._setup.elastic_group:
-            self._setup.elastic_group.attach(task, get_roles(task), [p.shape for p in self.flat.parameters])
+            from anabranch.sites import Hooks  # A loop without sites loads none of that package.
+
+            shapes = [p.shape for p in self.flat.parameters]
+            hooks = Hooks()  # Only the user's loop writes checkpoints, so nothing is saved while the site waits.
+            self._setup.elastic_group.attach(task, get_roles(task), shapes, hooks)
         self._resume = make_resumable(run)
         self._switch()
         self.flat.push()

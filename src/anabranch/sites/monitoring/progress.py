@@ -50,6 +50,10 @@ class ProgressMeter:
         self._totals = _Totals(0.0)
         self._window = deque[_Totals]()
 
+    def report_length(self, total_steps: int | None) -> None:
+        """Publish the step at which training will end, if that is known."""
+        self._client.update_status(total_steps=total_steps)
+
     def count(self, loss: float, examples: int = 0, tokens: int = 0) -> None:
         """Count one or more steps, with their mean `loss` and their numbers of examples and tokens."""
         self._recent_loss.add(loss)

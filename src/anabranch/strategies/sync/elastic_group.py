@@ -26,6 +26,7 @@ from anabranch.sites import (
     HASH_BITS,
     REGULAR,
     Arrival,
+    Hooks,
     Layout,
     Mean,
     Membership,
@@ -38,7 +39,6 @@ from anabranch.sites import (
     Route,
     State,
     StepClock,
-    is_sharded,
 )
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
@@ -93,18 +93,17 @@ class ElasticGroup:
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.fixed: Communicator | None = None
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
-        self._position = torch.tensor(membership.protocol.position, device="cpu").view(1, 1, -1)
+        self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._phase = REGULAR
         self._has_new_round = False
         self._left_out = 0  # rounds in a row
-        self._is_provisional = True  # until the site has loaded a state or has begun to train
         self._expected_sample: tuple[Position | None, list[float]] = (None, [])
 
-    def attach(self, task: Any, roles: TensorRoles, shapes: Sequence[torch.Size]) -> None:
+    def attach(self, task: Any, roles: TensorRoles, shapes: Sequence[torch.Size], hooks: Hooks) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
 
         `roles` are those that its strategy will declare for the saved tensors. `shapes` are those of the parameters in
-        the flat weights, before any sharding.
+        the flat weights, before any sharding. `hooks` save the state while the site waits.
         """
         self._task = task
         self._phase = REGULAR
@@ -117,17 +116,16 @@ class ElasticGroup:
         self._clock = StepClock(task.steps, lambda: self.membership.waited)
         settings = self.membership.settings
         layout = Layout(shapes, settings.site, settings.site_rank)
-        [is_unknown] = self.membership.max_over_site(layout.count(layout.whole) != len(task.objective.weights))
+        [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
-        self.membership.protocol.layout = self._layout
         task.keep(MEMBERSHIP, self._position, scope="replicated")
-        self.membership.protocol.admission.restore(Position(*self._position.flatten().tolist()))
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
         weight_bytes = len(layout.whole) * task.objective.weights.itemsize
         own_bytes = _MAX_STATE_SIZES * max(weight_bytes, task.objective.weights.nbytes) + sum(
             x.nbytes for x in self._get_buffers()
         )
-        self.membership.protocol.max_bytes = 2 * own_bytes + _SLACK_BYTES
+        position = Position(*self._position.flatten().tolist())
+        self.membership.attach_state(position, self._layout, 2 * own_bytes + _SLACK_BYTES, hooks)
 
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
@@ -136,9 +134,8 @@ class ElasticGroup:
         """
         if not self.fixed:
             self._task.settle()
-            self.membership.protocol.client.update_status(step=self._task.steps)
-            self._is_provisional &= may_load
-            self._due_step = self.membership.enter(self._export, is_provisional=self._is_provisional)
+            self.membership.report_step(self._task.steps)
+            self._due_step = self.membership.enter(self._export, may_load=may_load)
             self._clock.restart()
 
     def confirm_entry(self) -> None:
@@ -146,8 +143,7 @@ class ElasticGroup:
 
         The site may then have to wait for a trained state, which undoes that step.
         """
-        if self._is_provisional and self._task.steps > self._first_step:
-            self._end_provisional()
+        if self._task.steps > self._first_step:
             self.membership.confirm_entry(self._export)
 
     def connect_fixed(self) -> Communicator:
@@ -159,8 +155,7 @@ class ElasticGroup:
 
     def count_step(self, steps: int, *, is_skipped: bool = False) -> None:
         """Show the others that training makes progress, and find out whether they wait for this site."""
-        client = self.membership.protocol.client
-        client.update_status(step=steps, step_seconds=self._clock.count_step(is_skipped=is_skipped))
+        self.membership.report_step(steps, self._clock.count_step(is_skipped=is_skipped))
         if self.fixed:  # Each step is a round.
             self._position[..., 1] = steps
         elif not is_skipped:
@@ -183,7 +178,7 @@ class ElasticGroup:
         """If a round has just ended, note its common weights, and let waiting sites join."""
         has_new_round = self._has_new_round
         self._has_new_round = False
-        if has_new_round and self._expected_sample[0] != self.membership.protocol.position:
+        if has_new_round and self._expected_sample[0] != self.membership.position:
             self._note_common()
         if has_new_round and self._phase == REGULAR and not is_last_step:
             self.membership.admit(self._export)
@@ -220,7 +215,7 @@ class ElasticGroup:
         for buffer, x in zip(buffers, shared_values, strict=True):
             buffer.detach().copy_(x.view(buffer.shape))
         for tensors in (fragments, self._task.objective.weights.split_with_sizes([len(x) for x in fragments])):
-            apply_corrections(tensors, corrections, self.membership)
+            apply_corrections(tensors, corrections, self.membership.processes)
 
     def make_mean(self, like: Tensor, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
         """Return the mean over the sites for updates such as `like`. Call it for the fragments in order. Collective."""
@@ -234,16 +229,16 @@ class ElasticGroup:
         self, x: Tensor, span: range, weight: float, exchange: RoundFunction, forward: Callable[[Any], Mean]
     ) -> Round:
         """Start a round for the update `x` of the weights in `span`. The functions are those of a `Proposal`."""
-        self._end_provisional()  # The round itself waits for whatever the site lacks.
+        processes = self.membership.processes
         sample, mean_square = self._sample_common()
         position, expected = self._expected_sample
-        has_changed = position == self.membership.protocol.position and expected != sample
+        has_changed = position == self.membership.position and expected != sample
         [square] = self._add_over_shards((norm := compute_norm(x)) * norm)
         changes, mean_square, *sample = self._add_over_shards(has_changed, mean_square, *sample, is_by_position=True)
-        if self._layout is None and is_sharded(self.membership.settings.site):
-            mean_square = self.membership.sum_over_site(mean_square * len(x))[0] / max(1, len(span))
-        elif not is_sharded(self.membership.settings.site):  # Copies must reach one verdict.
-            square = self.membership.sum_over_site(square)[0] / self.membership.settings.site_size
+        if not processes.has_shards:  # Copies must reach one verdict.
+            square = processes.sum(square)[0] / processes.size
+        elif self._layout is None:
+            mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
         steps = self._task.steps
         share, step_seconds = self._clock.end_round(span, steps)
@@ -298,10 +293,10 @@ class ElasticGroup:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        [digest] = self.membership.max_over_site(
+        [digest] = self.membership.processes.max(
             sum(hash_tensors(self._roles.list_global_weights(tensors))) % (1 << HASH_BITS)
         )
-        return torch.tensor([[[self.membership.protocol.position.origin, steps, digest]]], device="cpu")
+        return torch.tensor([[[self.membership.position.origin, steps, digest]]], device="cpu")
 
     def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
@@ -309,15 +304,7 @@ class ElasticGroup:
             saved_round = int(tensors[MEMBERSHIP].flatten()[1])
         else:
             saved_round = steps if steps >= self._task.steps else 0
-        protocol = self.membership.protocol
-        self._is_provisional = False
-        if saved_round <= protocol.position.round:  # The others need not wait for a newer state from this site.
-            protocol.client.update_status(is_trained=True, is_provisional=False)
-        return saved_round >= protocol.position.round
-
-    def _end_provisional(self) -> None:
-        self._is_provisional = False
-        self.membership.protocol.client.update_status(is_provisional=False)
+        return self.membership.offer_state(saved_round)
 
     def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
         """Return the received tensors, and this site's own for the rest."""
@@ -330,13 +317,13 @@ class ElasticGroup:
         # What this site's codec has not yet sent belongs to weights that it no longer has.
         for name in self._roles.list_names("residual", "pending update"):
             local.pop(name, None)
-        position = torch.tensor(self.membership.protocol.position, device="cpu").view(1, 1, -1)
+        position = torch.tensor(self.membership.position, device="cpu").view(1, 1, -1)
         missing = [name for name in self._roles.list_names("local weights") if name not in received]
         weights = {name: self._roles.join_global_weights(received) for name in missing}
         return local | received | weights | {MEMBERSHIP: position}
 
     def _store_position(self) -> None:
-        self._position.view(-1).copy_(torch.tensor(self.membership.protocol.position, device="cpu"))
+        self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
 
     def _export(self) -> State:
         state = self._task.state()
@@ -364,15 +351,15 @@ class ElasticGroup:
 
         Those that are taken `is_by_position` in the whole model add up only if the layout is known.
         """
-        is_additive = is_sharded(self.membership.settings.site) and (self._layout or not is_by_position)
-        return self.membership.sum_over_site(*numbers) if is_additive else list(numbers)
+        is_additive = self.membership.processes.has_shards and (self._layout or not is_by_position)
+        return self.membership.processes.sum(*numbers) if is_additive else list(numbers)
 
     def _note_common(self) -> None:
-        self._expected_sample = self.membership.protocol.position, self._sample_common()[0]
+        self._expected_sample = self.membership.position, self._sample_common()[0]
 
     def _sample_common(self) -> tuple[list[float], float]:
         fragments = self._roles.list_global_weights(self._task.registered)
-        return sample_weights(fragments, self.membership.protocol.position.round, self._layout)
+        return sample_weights(fragments, self.membership.position.round, self._layout)
 
 
 def _make_divergence_error(subject: str, steps: int) -> DivergedError:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from anabranch.sites import Membership, Route
+from anabranch.sites import Route, SiteProcesses
 
 _BLOCK = 1 << 14  # elements
 
@@ -46,16 +46,16 @@ def find_corrections(route: Route, fragments: Sequence[Tensor], spans: Sequence[
     return [Correction(number, start, right.bitwise_xor_(content)) for (number, start, _), content, right in pairs]
 
 
-def apply_corrections(fragments: Sequence[Tensor], corrections: Sequence[Correction], membership: Membership) -> None:
+def apply_corrections(fragments: Sequence[Tensor], corrections: Sequence[Correction], processes: SiteProcesses) -> None:
     """Change the `fragments` by the `corrections` that this process has found. Collective over the site."""
     for number, x in enumerate(fragments):
         of_fragment = [correction for correction in corrections if correction.number == number]
-        if membership.max_over_site(bool(of_fragment)) == [0]:
+        if not processes.any(bool(of_fragment)):
             continue
         flips = torch.zeros(x.nbytes, dtype=torch.uint8, device="cpu")
         for _, start, values in of_fragment:
             flips[start * x.itemsize :][: len(values)] = values
-        membership.join_copies(flips)
+        processes.join_copies(flips)
         if len(x):
             x.view(torch.uint8).bitwise_xor_(flips.to(x.device))
 

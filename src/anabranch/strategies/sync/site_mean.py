@@ -14,7 +14,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.compression.chunks import split_into_blocks
-from anabranch.sites import Mean, Membership, Mesh, Replay, Round, RoundFunction, Route, is_sharded
+from anabranch.sites import Mean, Membership, Mesh, Replay, Round, RoundFunction, Route
 
 _PIECE_BYTES = 16 << 20
 
@@ -72,10 +72,11 @@ class SiteMean:
 
     def begin(self, x: Tensor) -> None:
         """Start the round for `x`, which runs in the background."""
-        [is_sending] = self._group.membership.max_over_site(self._group.membership.protocol.is_sending)
+        membership = self._group.membership
+        is_sending = membership.processes.any(membership.is_sending)
 
         def exchange(mesh: Mesh | None, weight: float) -> list[_Part]:
-            average = partial(self._average, x=x, weight=weight, keeps_messages=bool(is_sending))
+            average = partial(self._average, x=x, weight=weight, keeps_messages=is_sending)
             return mesh.map(average) if mesh else [average(None)]
 
         forward = partial(_make_mean, span=self._span, length=len(x))
@@ -96,12 +97,12 @@ class SiteMean:
                 _Part(route.locate(self._span, len(x)), _unpack(tensors, self._codec, x.dtype))
                 for route, tensors in outcome.parts
             ]
-        membership = self._group.membership
+        processes = self._group.membership.processes
         # The processes of a site with copies of the model have divided the work, if any of them has a smaller part.
-        has_copies = membership.settings.site_size > 1 and not is_sharded(membership.settings.site)
         is_smaller = sum(len(part.values) for part in parts) < len(x)
-        is_divided = has_copies and membership.max_over_site(is_smaller) == [1]
-        complete = membership.join_copies if is_divided else None
+        complete = None
+        if processes.has_copies and processes.any(is_smaller):
+            complete = processes.join_copies
         _scatter(x, [(part.slices, part.values) for part in parts], weight, complete)
         residuals = [(part.slices, part.residual) for part in parts if part.residual is not None]
         if residuals:

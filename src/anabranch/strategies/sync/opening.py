@@ -1,0 +1,62 @@
+"""The one place that assembles a site, for `train`, `fit` and `spread` alike."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from anabranch.sites import Coordinator, Membership, Position, Record, Relay, SiteProcesses, SiteSettings, make_token
+from anabranch.strategies.registry.declaration import exchange_of
+
+
+class CommonLaunch(NamedTuple):
+    """The start of a number of `sites` by one launcher. They hold the same state, and are named "0", "1" and so on.
+
+    All have the same random `token`. `address` is the IP address at which the others reach this process.
+    """
+
+    sites: int
+    token: str
+    address: str
+
+
+def open_site(
+    coordinator: Coordinator | Relay,
+    name: str,
+    processes: SiteProcesses,
+    strategy: Any,
+    shared_settings: Mapping[str, str],
+    *,
+    min_sites: int | None,
+    deadline: float | None,
+    needs_equal_sites: bool,
+    remedies: Mapping[str, str] | None = None,
+    record: Callable[[Record], None] | None = None,
+    launch: CommonLaunch | None = None,
+) -> Membership:
+    """Begin to connect the site `name`, which trains with `strategy`, and return its membership. Collective.
+
+    The caller must close the result. The order of the `shared_settings` is part of their hash. `record` is as in
+    `Membership`, and `SiteSettings` describes the other arguments.
+    """
+    initial_sites = []
+    address = ""
+    if launch:
+        token = launch.token
+        address = launch.address
+        initial_sites = [processes.make_site_id(str(number), token) for number in range(launch.sites)]
+    else:
+        token = processes.broadcast_text(make_token())
+    settings = SiteSettings(
+        coordinator,
+        processes.make_site_id(name, token),
+        shared_settings,
+        min_sites or 1,
+        deadline,
+        is_fixed=exchange_of(strategy).sites == "fixed",
+        site_rank=processes.rank,
+        needs_equal_sites=needs_equal_sites,
+        initial_sites=initial_sites,
+        address=address,
+        remedies=remedies or {},
+    )
+    # If this site starts the job, its token becomes the job's ID.
+    return Membership(settings, Position(int(token, 16), 0, 0), processes, record)
