@@ -176,7 +176,7 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
     Return a function that gives the round whose weights the site holds.
     """
     groups = list[ElasticGroup]()
-    log, receive, attach = Membership._log, transfer.Intake._receive_state, ElasticGroup.attach
+    log, receive, attach = Membership._log, transfer.StateReceiver._receive_state, ElasticGroup.attach
 
     def log_and_write(self: Membership, kind: str, **entry: object) -> None:
         log(self, kind, **entry)
@@ -191,7 +191,7 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
         attach(self, task, *arguments)
         groups.append(self)
 
-    Membership._log, transfer.Intake._receive_state = log_and_write, show_and_receive
+    Membership._log, transfer.StateReceiver._receive_state = log_and_write, show_and_receive
     ElasticGroup.attach = write_and_attach
     return lambda: groups[-1].membership.position
 

@@ -35,7 +35,8 @@ from anabranch.comm.long_link import LongLink
 from anabranch.errors import CommunicationError
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.member import Membership
-from anabranch.sites.protocol import rounds, transfer
+from anabranch.sites.protocol import transfer
+from anabranch.sites.protocol.watcher import JobWatcher
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.relay import link  # noqa: F401
 from anabranch.sites.transport.relay.keys import KeyFolder
@@ -226,7 +227,7 @@ def freeze():
 
     def watch():
         intercept(
-            rounds.RoundProtocol,
+            JobWatcher,
             "report_missing_sites",
             1,
             lambda: os.kill(sleeper, signal.SIGCONT),
@@ -319,8 +320,8 @@ def unequal_newcomers_catch_up():
 
         before = []
         note = lambda: (before.append(len(list(FOLDER.glob("round *")))), wait_until(is_ahead))  # noqa: E731
-        intercept(transfer.Intake, "_receive_state", 1, note)
-        intercept(transfer.Intake, "_receive_mean", 4, (FOLDER / f"followed {os.getpid()}").touch)
+        intercept(transfer.StateReceiver, "_receive_state", 1, note)
+        intercept(transfer.StateReceiver, "_receive_mean", 4, (FOLDER / f"followed {os.getpid()}").touch)
 
     def pace():
         finish = Membership.finish_round

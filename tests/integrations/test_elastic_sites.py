@@ -71,7 +71,7 @@ def join_hooks(*hooks):
 
 def await_newcomer(replica):
     protocol = replica._elastic_group.membership.protocol
-    wait_until(lambda: protocol.list_waiting(protocol.client.job))
+    wait_until(lambda: protocol.admission.list_waiting(protocol.client.job))
 
 
 def wait_for_job(coordinator):
@@ -334,7 +334,7 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
         def is_back():
             # A site admits only one whose heartbeat it has seen change, and its last steps take less time than that.
             job = protocols["old"].client.job
-            return protocols["old"].list_waiting(job) or (len(job.members) == 2 and job.position.round >= 8)
+            return protocols["old"].admission.list_waiting(job) or (len(job.members) == 2 and job.position.round >= 8)
 
         pause = Hook(33, lambda _: wait_until(is_back))
         old = fit("old", coordinator, pause, resume=True)

@@ -182,7 +182,7 @@ def test_running_sites_outlast_a_restart_with_the_wrong_keys(relay, tmp_path):
             relay.stop()
             other.port = relay.port
             other.start()
-            wait_until(lambda: "certificate" in replica._elastic_group.membership.protocol.waiting_for)
+            wait_until(lambda: "certificate" in replica._elastic_group.membership.protocol.watcher.waiting_for)
             other.stop()
             relay.start()
 
@@ -206,7 +206,7 @@ def test_site_whose_lanes_keep_failing_is_blamed_even_if_it_is_the_oldest(fault,
         if replica.steps == 6 and not relay.server.status["drops"]:
             is_broken.set()
             if replica.rank == 0:
-                replica._elastic_group.membership.protocol._connections.close()
+                replica._elastic_group.membership.protocol.links.close()
 
     monkeypatch.setattr(link.RelayConnections, "_read", read_unless_broken)
     futures = train_in_order(relay, 2, before_step=damage)

@@ -38,8 +38,9 @@ from anabranch.sites.member import Hooks, Membership, Rejoined
 from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.admission import Admission
+from anabranch.sites.protocol.eviction import EvictionPolicy
 from anabranch.sites.protocol.layout import Layout
-from anabranch.sites.protocol.rounds import Proposal, RoundProtocol
+from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
@@ -341,7 +342,7 @@ class SimulatedJob:
 
         if not self.world.run(RECOVERY_SECONDS, look):
             waits = [
-                f"{site.name}: {trainer.membership.protocol.waiting_for}"
+                f"{site.name}: {trainer.membership.protocol.watcher.waiting_for}"
                 for site in self.sites.values()
                 for trainer in site.trainers
                 if site.is_alive and trainer.membership
@@ -501,10 +502,10 @@ FAULTS = {
 }
 
 
-def drop_newest(protocol, job):
-    if has_misses := protocol._has_misses(job, is_certain=True):
+def drop_newest(policy, job):
+    if has_misses := policy._has_misses(job, is_certain=True):
         sites = {job.members[-1]: "it cannot reach the others"}
-        protocol.client.post(Drop(attempt=job.attempt, sites=sites, is_link=True))
+        policy._client.post(Drop(attempt=job.attempt, sites=sites, is_link=True))
     return has_misses
 
 
@@ -515,7 +516,7 @@ REVERTS = {
         (Admission, "_find_broken_link", lambda *_: ""),
         (Admission, "list_waiting", lambda _, job: [*job.candidates]),
     ],
-    "blame": [(RoundProtocol, "_drop_unreachable", drop_newest)],
+    "blame": [(EvictionPolicy, "drop_unreachable", drop_newest)],
 }
 """The safeguards that can be undone, each as the attributes that replace it."""
 
@@ -528,7 +529,7 @@ def simulate(seed, revert=None, on_write=lambda key, value: None):
         stack.enter_context(mock.patch.object(member, "notice", job.referee.note_warning))
         stack.enter_context(mock.patch.object(transfer, "_PIECE_BYTES", PIECE_BYTES))
         for patch in REVERTS[revert] if revert else ():
-            stack.enter_context(mock.patch.object(*patch, create=True))
+            stack.enter_context(mock.patch.object(*patch))
         stack.callback(job.world.close)
         try:
             job.run()

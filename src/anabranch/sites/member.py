@@ -26,7 +26,8 @@ from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol.layout import Layout
-from anabranch.sites.protocol.rounds import Committed, Proposal, Received, RoundProtocol
+from anabranch.sites.protocol.rounds import Committed, Proposal, RoundProtocol
+from anabranch.sites.protocol.state_transfer import Received
 from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.settings import check_fixed_options as check_fixed_options  # deprecated
@@ -141,7 +142,7 @@ class Membership:
         self.protocol = RoundProtocol(settings, position)
         self.name = get_name(settings.site)
         self._hooks = Hooks()
-        self.progress = ProgressMeter(self.protocol.client, self.protocol.meter)
+        self.progress = ProgressMeter(self.protocol.client, self.protocol.links.meter)
         self._members = [self.name]
         self.has_left = False
         self.is_left_out = False
@@ -150,7 +151,7 @@ class Membership:
         self.waited = 0.0
         self._replay: Replay | None = None
         self._followed = position  # the last that a transfer has brought
-        self._is_late = False
+        self._is_late = False  # whether any of the site's processes has found `StateTransfer.is_late`
         self._has_deadline = settings.deadline is not None  # whether any member has one
         self._refreshed_at = 0.0
         self.log: list[Record] = []
@@ -180,12 +181,12 @@ class Membership:
     @property
     def link_usage(self) -> LinkUsage:
         """The bytes that this process has sent in its rounds, and the seconds that this took."""
-        return self.protocol.meter.read()
+        return self.protocol.links.meter.read()
 
     @property
     def is_sending(self) -> bool:
         """Whether this process sends the state or the rounds to a newcomer."""
-        return self.protocol.is_sending
+        return self.protocol.transfer.is_sending
 
     def close(self) -> None:
         """Leave the training job and close this process's connections, without waiting for any other process."""
@@ -201,8 +202,8 @@ class Membership:
             hooks: The functions that save the state while the site waits.
         """
         self._hooks = hooks
-        self.protocol.layout = layout
-        self.protocol.max_bytes = max_bytes
+        self.protocol.links.layout = layout
+        self.protocol.transfer.max_bytes = max_bytes
         self.protocol.admission.restore(position)
 
     def offer_state(self, saved_round: int) -> bool:
@@ -273,13 +274,13 @@ class Membership:
             awaits_state = missing <= 0 and not is_provisional and admission.awaits_newer_state(job, current)
             missing, is_awaiting = self.processes.max(max(missing, 0), awaits_state)
             self.admit(export, is_idle=True)
-            protocol.report_missing_sites(job, missing, awaits_state=bool(is_awaiting))
+            protocol.watcher.report_missing_sites(job, missing, awaits_state=bool(is_awaiting))
             if not (missing or is_awaiting):
                 break
             self._handle_wait(is_blocked=True, may_stop=True, saves=False)
-            if received != (received := protocol.list_received(job)):
+            if received != (received := protocol.watcher.list_received(job)):
                 began = self._system.now()
-            protocol.check_timeout(self._system.now() - began)
+            protocol.watcher.check_timeout(self._system.now() - began)
             protocol.client.wait(job, _CHECK_SECONDS)
         self._blocked_since = None
         self._show_warnings()
@@ -327,7 +328,7 @@ class Membership:
             self._replay = None
             self.last = replay.commit
             self.is_left_out = False
-            self.protocol.use_message(Job(position=replay.position))
+            self.protocol.transfer.use_message(Job(position=replay.position))
             self._followed = replay.position
             return replay, _compute_mean_weight(replay.commit)
         before = self.position
@@ -385,15 +386,20 @@ class Membership:
         is not training, so that it takes any newcomer.
         """
         protocol = self.protocol
-        if self.has_left or not self.processes.broadcast(bool(protocol.choose_newcomer(is_idle=is_idle)))[0]:
+        if self.has_left:
+            return
+        [has_newcomer] = self.processes.broadcast(bool(protocol.transfer.choose_newcomer(is_idle=is_idle)))
+        if not has_newcomer:
             return
         began = self._system.now()
         state = export()
         job = protocol.client.job
-        newcomer = protocol.choose_newcomer(is_idle=is_idle) if job and job.position == protocol.position else ""
+        newcomer = ""
+        if job and job.position == self.position:  # The export may have finished a round, and the job may have moved.
+            newcomer = protocol.transfer.choose_newcomer(is_idle=is_idle)
         token, _, receiver = self.processes.broadcast_text(f"{self._system.make_token()} {newcomer}").partition(" ")
         if receiver:
-            start = protocol.prepare_feed(f"transfer {token}", receiver, state)
+            start = protocol.transfer.prepare_sender(f"transfer {token}", receiver, state)
             self.processes.max(0)  # All processes have their copies before the newcomer waits for them.
             start()
         self.waited += self._system.now() - began
@@ -439,8 +445,8 @@ class Membership:
         if self.is_following and self.position != self._followed:  # A saved state was loaded meanwhile.
             self._stop_following()
         if self.is_following and self._replay is None:
-            replay = self._await(self.protocol.wait_for_replay)
-            has_ended, is_late = self.processes.max(replay is None, self.protocol.is_late)
+            replay = self._await(self.protocol.transfer.wait_for_replay)
+            has_ended, is_late = self.processes.max(replay is None, self.protocol.transfer.is_late)
             self._replay = replay
             self._is_late = bool(is_late)
             if has_ended:
@@ -450,7 +456,7 @@ class Membership:
     def _stop_following(self) -> None:
         self.is_following = False
         self._replay = None
-        self.protocol.stop_receiving()
+        self.protocol.transfer.stop_receiving()
 
     def _end_provisional(self) -> None:
         self._is_provisional = False
@@ -489,7 +495,7 @@ class Membership:
                 admission.warn_untrained(missing_round)
             # If another process has missed the outcome, the site must do without it.
             if isinstance(outcome, Received):
-                must_repeat = flags.has_other_outcome or self.protocol.has_lost(outcome)
+                must_repeat = flags.has_other_outcome or self.protocol.transfer.has_lost(outcome)
             else:
                 must_repeat = is_done and flags.is_outside
             if must_repeat:
@@ -510,7 +516,7 @@ class Membership:
             is_running=True,
             is_outside=admission.is_outside,
             lacks_state=admission.missing_round > 0 or is_awaited,
-            is_blocked=bool(self.protocol.waiting_for),
+            is_blocked=bool(self.protocol.watcher.waiting_for),
             may_stop=may_stop,
         )
 
@@ -531,7 +537,7 @@ class Membership:
         [level] = self.processes.broadcast((seconds > _REPORT_SECONDS) + (seconds > _WARN_SECONDS))
         if level > self._wait_level:
             self._wait_level = level
-            missing = self.protocol.waiting_for or "the other sites"
+            missing = self.protocol.watcher.waiting_for or "the other sites"
             if level == 1:
                 self._report(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if self.protocol.client.status.missing:
@@ -570,7 +576,7 @@ class Membership:
         else:
             self._report(text)
         client.longest_pause = 0.0
-        self.protocol.use_message(job)
+        self.protocol.transfer.use_message(job)
         client.update_status(step=steps)
         self.is_following = True
         self._followed = job.position

@@ -1,8 +1,8 @@
 """The transfer of a job's state to a newcomer, while the members continue to train.
 
-A member copies its state, and its `Feed` sends that in the background. It then sends the mean of each later round. The
-newcomer's `Intake` receives them, and its strategy applies them as if it had taken part, without any steps of its own.
-Once it has caught up, it enters the job. The members wait for it only when that is about to happen.
+A member copies its state, and its `StateSender` sends that in the background. It then sends the mean of each later
+round. The newcomer's `StateReceiver` receives them, and its strategy applies them as if it had taken part, without any
+steps of its own. Once it has caught up, it enters the job. The members wait for it only when that is about to happen.
 """
 
 import json
@@ -93,7 +93,7 @@ def post_cancel(client: JobClient, name: str, reason: str, *, is_link: bool = Fa
     client.post(Cancel(transfer=name, reason=reason, is_link=is_link))
 
 
-class Feed:
+class StateSender:
     """One process's part in the transfer `name` to the site `receiver`, of the `state` that it has at `position`.
 
     It copies the state at once, and sends it after `start`.
@@ -233,7 +233,7 @@ class Feed:
         return None
 
 
-class Intake:
+class StateReceiver:
     """One process's part in a transfer to its site over `mesh`. It accepts messages of up to `max_bytes`.
 
     Attributes:
@@ -432,3 +432,7 @@ def _make_refusal(offer: str) -> CommunicationError:
         f"Another site has offered a training state that this site cannot accept: {offer}. Check that all sites run "
         "the same version of Anabranch, and that only your own machines can reach the coordinator."
     )
+
+
+Feed = StateSender  # deprecated
+Intake = StateReceiver  # deprecated

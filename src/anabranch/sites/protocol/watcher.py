@@ -1,0 +1,109 @@
+"""The loop in which a process waits for its job, what it is waiting for, and the limit on every such wait."""
+
+import threading
+from collections.abc import Iterator
+
+from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
+from anabranch.errors import CommunicationError, CoordinatorSilent
+from anabranch.sites.log.job import Job, get_name
+from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, Admission
+from anabranch.sites.protocol.links import Links
+from anabranch.sites.transport.client import JobClient
+from anabranch.utils.formatting import format_count, format_name_list
+
+_FIRST_CONTACT_SECONDS = 120.0
+
+
+class JobWatcher:
+    """One process's watch over the job of `client`, until the event `closed` is set.
+
+    Attributes:
+        limit: Seconds without progress after which a wait is an error.
+    """
+
+    def __init__(self, client: JobClient, admission: Admission, links: Links, closed: threading.Event) -> None:
+        self.limit = read_join_seconds()
+        self._client = client
+        self._admission = admission
+        self._links = links
+        self._closed = closed
+        self._missing = ""
+        self._progress_clock = 0.0
+
+    @property
+    def waiting_for(self) -> str:
+        """A phrase for messages that names what blocks the site, such as the coordinator, or ""."""
+        if self._client.is_unreachable:
+            return f"the coordinator at {self._client.coordinator}{self._describe_problem()}"
+        return self._admission.waiting_for or self._missing
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time for which `follow` has seen no progress, without that in which it could not observe the others."""
+        return self._client.clock - self._progress_clock
+
+    def follow(self) -> Iterator[Job]:
+        """Yield the latest state of the job on each change, and at short intervals.
+
+        Raise an error if the job makes no progress for too long. Any step, message or received byte is progress, so
+        that neither a long round nor a large model ends a wait.
+        """
+        client = self._client
+        job = None
+        last_progress = None
+        progress_at = client.system.now()
+        client.refresh()
+        try:
+            while not self._closed.is_set():
+                client.is_busy = True
+                job = client.wait(job)
+                if job is not None:
+                    steps = [client.get_heartbeat(site).status.step for site in job.members]
+                    progress = (job.position, steps, self._links.messages, self.list_received(job))
+                    if progress != last_progress:
+                        last_progress = progress
+                        progress_at = client.system.now()
+                        self._progress_clock = client.clock
+                    yield job
+                self.check_timeout(client.system.now() - progress_at)
+        finally:
+            client.is_busy = False
+        raise CommunicationError("This site has left the training job, and cannot synchronize. Restart it to rejoin.")
+
+    def list_received(self, job: Job) -> list[int | None]:
+        """Return how many bytes each newcomer has received, which shows that the transfers of `job` make progress."""
+        return [self._client.get_heartbeat(site).status.received for site in job.transfers]
+
+    def report_missing_sites(self, job: Job, missing: int, *, awaits_state: bool = False) -> None:
+        """Tell the user and the coordinator that `job` needs `missing` more sites before training can continue.
+
+        With `awaits_state`, the job also waits for sites that may hold a newer state than its own.
+        """
+        self._missing = ""
+        if missing:
+            names = format_name_list([get_name(member) for member in job.members])
+            self._missing = f"{format_count(missing, 'more site')} besides {names}"
+        elif awaits_state:
+            seconds = GRACE_TIMEOUTS * self._client.timeout
+            self._missing = f"the other sites, which may hold a newer state, for up to {seconds:.0f} s"
+        self._client.update_status(missing=missing)
+
+    def check_timeout(self, seconds: float) -> None:
+        """Raise an error if this site has waited too long. `seconds` is the time since the job last made progress."""
+        # A coordinator that has never answered is more likely a wrong address than an outage.
+        if self._client.job is None and seconds > min(self.limit, _FIRST_CONTACT_SECONDS):
+            raise CoordinatorSilent(
+                f"The coordinator at {self._client.coordinator} has not answered for {seconds:.0f} s"
+                f"{self._describe_problem()}. Start it with `anabranch coordinator`, check that this machine can reach "
+                "it, and use the address that it prints. That begins with https:// if it has keys."
+            )
+        if seconds > self.limit:
+            raise CommunicationError(
+                f"Waited {seconds:.0f} s for {self.waiting_for or 'the other sites'}. Start the missing sites or "
+                f"coordinator and restart this site, or set the environment variable {JOIN_SECONDS} to wait longer."
+            )
+
+    def _describe_problem(self) -> str:
+        if self._client.problem:
+            return f" ({self._client.problem})"
+        return ""
