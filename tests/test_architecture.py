@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 import anabranch
+import anabranch.sites
 
 ROOT = Path(anabranch.__file__).parent
+OPENING = "strategies/sync/opening.py"
 PACKAGE_SUMMARIES = re.findall(
     r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE
 )
@@ -79,6 +81,7 @@ def test_no_package_imports_a_higher_level_package() -> None:
     assert not wrong, wrong
 
 
+# `sites` belongs to the core too, but a loop without sites must load none of it.
 CORE = {"utils", "comm", "optim", "strategies", "integrations", "errors", "seeding", "types", "_aliases", "_exports"}
 # All that the core may load from the other packages, besides their lazy `__init__.py`.
 INTERFACES = {
@@ -112,6 +115,7 @@ def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
         ours = {name.removeprefix("anabranch.") for name in loaded if name.startswith("anabranch.")}
         assert {name for name in ours if name.partition(".")[0] not in CORE} <= allowed
         assert "strategies.diloco" in ours
+        assert "sites" not in ours
         assert len(ours) + 1 <= 193
         assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
 
@@ -197,6 +201,53 @@ def test_source_has_one_fact_per_line() -> None:
                 if is_parallel or len(node.targets) > 1:
                     wrong.append(f"{path.name}: {ast.unparse(node)}")
     assert not wrong
+
+
+def parse_source_outside(*folders: str) -> list[tuple[str, ast.AST]]:
+    """Return every node of the source outside the `folders`, with the path of its file."""
+    names = {path.relative_to(ROOT).as_posix(): path for path in ROOT.rglob("*.py")}
+    texts = {name: path.read_text(encoding="utf-8") for name, path in names.items() if not name.startswith(folders)}
+    return [(name, node) for name, text in texts.items() if "site" in text for node in ast.walk(ast.parse(text))]
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_training_code_reaches_a_site_only_through_its_membership() -> None:
+    wrong = []
+    for name, node in parse_source_outside("sites/"):
+        if isinstance(node, ast.Attribute) and node.attr in ("protocol", "update_status"):
+            wrong.append(f"{name}: {ast.unparse(node)}")
+        elif isinstance(node, ast.Import | ast.ImportFrom) and not name.startswith("cli/"):
+            text = ast.unparse(node)
+            is_exported = {alias.name for alias in node.names} <= set(anabranch.sites.__all__)
+            if "anabranch.sites." in text or ("from anabranch.sites " in text and not is_exported):
+                wrong.append(f"{name}: {text}")
+    assert not wrong
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_only_open_site_assembles_a_site() -> None:
+    # The parameter server has another class named Membership.
+    calls = [
+        (name, node.func.id)
+        for name, node in parse_source_outside("strategies/parameter_server/")
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("Membership", "SiteSettings")
+    ]
+    assert sorted(calls) == [(OPENING, "Membership"), (OPENING, "SiteSettings")]
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_only_the_module_of_events_builds_their_dictionaries() -> None:
+    builders = [
+        name
+        for name, node in parse_source_outside()
+        if isinstance(node, ast.Dict)
+        and name.startswith("sites/")
+        and "'kind'" in map(ast.unparse, filter(None, node.keys))
+    ]
+    assert sorted(builders) == ["sites/log/events.py", "sites/member.py"]  # The second writes membership.jsonl.
 
 
 def test_strategies_do_not_reference_a_specific_backend() -> None:

@@ -20,6 +20,7 @@ from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_secon
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Position, get_name
 from anabranch.sites.log.verdicts import Arrival
@@ -235,7 +236,8 @@ class Membership:
         if (job := client.job) and settings.site in job.members:
             steps = [job.due_step, *(arrival.step for arrival in job.arrivals.values() if self._is_late)]
         step = max(steps) if settings.site_size == 1 else self.processes.max(max(steps))[0]
-        if step:
+        if step and step != client.status.skips_to:
+            trace(client.process, "skips to step %d, at which the others wait", step)
             client.update_status(skips_to=step)
         return step
 

@@ -147,6 +147,7 @@ _to_flag = _require(bool)
 _to_text = _require(str)
 _to_integer = _require(int)
 _to_number = _require(int, float)
+_to_list = _require(list)
 
 
 def _parse_address(value: Any) -> tuple[str, int]:
@@ -171,7 +172,7 @@ _TYPE_PARSERS: dict[object, Callable[[Any], Any]] = {
     int | None: _to_integer,
     float | None: _to_number,
     Position | None: lambda value: Position(*map(_to_integer, value)),
-    list[str] | None: lambda value: list(map(_to_text, value)),
+    list[str] | None: lambda value: list(map(_to_text, _to_list(value))),
     tuple[str, int] | None: _parse_address,
     tuple[int, float] | None: _parse_round_loss,
     dict[str, tuple[bool, str]] | None: _parse_misses,

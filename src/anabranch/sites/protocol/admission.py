@@ -17,6 +17,7 @@ from typing import Literal
 from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter, LinkEvent, Request, Resume
 from anabranch.sites.log.job import Job, Position, get_name
 from anabranch.sites.settings import SiteSettings
@@ -72,6 +73,7 @@ class Admission:
         self._fewest_setbacks = math.inf
         self._timers = dict[str, tuple[object, float]]()
         self._warned = dict[str, object]()
+        self._traced_place = ("", "")
         self._client.update_status(settings=settings.digest, position=position)
 
     # The site's state.
@@ -84,6 +86,7 @@ class Admission:
     def restore(self, position: Position) -> None:
         """Record that the site has loaded a saved state with the identifier `position`."""
         if position != self._position:
+            trace(self._client.process, "has loaded a saved state of round %d", position.round)
             self._is_saved_state = True
             self._trained_lineage = ""
             self._position = position
@@ -167,6 +170,11 @@ class Admission:
         waiting_for = ""
         if has_caught_up or self._site not in job.transfers:
             place, waiting_for = self._choose_place(job, is_ending=is_ending)
+        if (place, waiting_for) != self._traced_place:
+            self._traced_place = (place, waiting_for)
+            trace(
+                self._client.process, "has the standing %s%s", place, waiting_for and f", and waits for {waiting_for}"
+            )
         self.is_outside = place == "outside"
         self.waiting_for = waiting_for
         if waiting_for != _CHECKPOINT:
@@ -368,6 +376,7 @@ class Admission:
         is_taken = self._has_contributed and job.settings_hash != self._settings.digest
         if is_taken and self._measure("taken", job.settings_hash) < self._limit:
             return "outside", f"the coordinator at {self._client.coordinator}, which a job with other settings uses"
+        trace(self._client.process, "is refused: %s", problem)
         raise UsageError(f"The site {get_name(self._site)} cannot join {self._client.coordinator}: {problem}.")
 
     def _find_broken_link(self, members: list[str]) -> str:

@@ -15,6 +15,7 @@ import torch
 
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.processes import read_join_seconds
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import Arrive, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position
 from anabranch.sites.log.verdicts import (
@@ -117,6 +118,7 @@ class RoundProtocol:
         self.watcher = JobWatcher(self.client, self.admission, self.links, self._workers.closed)
         self.transfer = StateTransfer(settings, self._peers, self.admission, self.links, self.watcher, self._workers)
         self._eviction = EvictionPolicy(settings, self._peers, self.watcher)
+        self._failed_attempt = ""  # the last whose failure was logged
         self.client.on_poll = self._poll
         self.client.update_status(has_deadline=settings.deadline is not None)
 
@@ -246,6 +248,7 @@ class RoundProtocol:
                 return None
             return proposal.forward(ballot.result)
 
+        trace(self.client.process, "takes the mean of the committed round %d", job.position.round)
         self.admission.hold(job)
         self.admission.withdraw()
         self.transfer.forward_round(job, make_mean)
@@ -282,6 +285,7 @@ class RoundProtocol:
             if mismatches := find_mismatches(headers):
                 raise _Mismatches(mismatches)
             weights = weigh_updates([header.arrival for header in headers], job.norm)
+            trace(self.client.process, "exchanges in attempt %s, with the weights %s", job.attempt, weights)
             return proposal.exchange(mesh, weights[job.members.index(self._site)])
 
         self.client.update_status(exchanges=job.attempt)
@@ -310,6 +314,9 @@ class RoundProtocol:
             return
         # A failed site is found first, within one timeout. Each further attempt gets longer, in case the link is slow.
         if exchange.has_failed(self.client.timeout * (1.5 + job.failures)):
+            if job.attempt != self._failed_attempt:
+                self._failed_attempt = job.attempt
+                trace(self.client.process, "gives up attempt %s: %s", job.attempt, error or "no data arrive")
             self._eviction.retry_or_drop_suspect(job)
 
 

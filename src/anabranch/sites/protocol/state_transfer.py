@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, cast
 
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import Job
 from anabranch.sites.protocol.admission import Admission
 from anabranch.sites.protocol.links import Links
@@ -108,6 +109,7 @@ class StateTransfer:
             self._sender.close()
         sender = StateSender(name, receiver, state, self._admission.position, self._settings, self._peers)
         self._sender = sender
+        trace(self._client.process, "has copied its state of step %d for %s", state.steps, receiver)
         return partial(sender.start, self._workers, partial(self._links.connect_pair, receiver=receiver))
 
     def forward_round(self, job: Job, make_mean: Callable[[], Mean | None]) -> None:
@@ -172,6 +174,7 @@ class StateTransfer:
     def use_message(self, job: Job) -> None:
         """Record that the state or the round that was last received has brought this site to that of `job`."""
         assert self._receiver is not None
+        trace(self._client.process, "has received the job up to round %d", job.position.round)
         self._admission.adopt(job, has_contributed=False)
         self._receiver.advance(self._client.job, job.position)
 

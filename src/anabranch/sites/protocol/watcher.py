@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.errors import CommunicationError, CoordinatorSilent
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import Job, get_name
 from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, Admission
 from anabranch.sites.protocol.links import Links
@@ -79,6 +80,7 @@ class JobWatcher:
 
         With `awaits_state`, the job also waits for sites that may hold a newer state than its own.
         """
+        earlier = self._missing
         self._missing = ""
         if missing:
             names = format_name_list([get_name(member) for member in job.members])
@@ -86,6 +88,8 @@ class JobWatcher:
         elif awaits_state:
             seconds = GRACE_TIMEOUTS * self._client.timeout
             self._missing = f"the other sites, which may hold a newer state, for up to {seconds:.0f} s"
+        if self._missing not in ("", earlier):
+            trace(self._client.process, "waits for %s", self._missing)
         self._client.update_status(missing=missing)
 
     def check_timeout(self, seconds: float) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Concatenate, ParamSpec
 
+from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
 from anabranch.sites.log.events import Event, identify_event
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched, read_heartbeat_seconds
 from anabranch.sites.log.job import Job, get_site, get_size
@@ -52,6 +53,7 @@ class JobClient(ABC):
     def __init__(
         self, coordinator: object, process: str, shared_settings: tuple[str, str] | None, system: System | None
     ) -> None:
+        enable_if_requested()
         self.coordinator = coordinator
         self.system = system or System()
         self.process = process
@@ -158,7 +160,15 @@ class JobClient(ABC):
 
     def _add_id(self, event: Event) -> Event:
         """Return the copy of `event` that is sent."""
+        trace(self.process, "posts %r", event)
         return replace(event, id=self.system.make_token())
+
+    def _set_job(self, job: Job) -> None:
+        """Record the `job` that has just been read, and wake the thread that waits for it."""
+        if job != self.job:
+            trace_job(self.process, job)
+        self.job = job
+        self._changed.set()
 
     def _is_due(self, event: Event) -> bool:
         """Return whether `event` should be sent now, and if so, note that it is."""
@@ -179,6 +189,7 @@ class JobClient(ABC):
         """Record that the coordinator has just answered a message that was sent at the time `asked_at`."""
         now = self.system.now()
         if self.job is not None and self.is_unreachable:
+            trace(self.process, "the coordinator answers again after %.1f s", self.unreachable_seconds)
             self._trusted_at = now + min(self.unreachable_seconds, self.timeout)
         self._answered_at = now
         self.round_trip = min(self.round_trip, now - asked_at)

@@ -17,6 +17,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from anabranch.errors import UsageError
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import Forget, encode
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched
 from anabranch.sites.log.job import get_name, get_site
@@ -237,6 +238,7 @@ class Peers(BasePeers):
         if host not in self._listeners:
             self._listeners[host] = self.network.listen(host, self._respond)
         self.host = host
+        trace(self.client.process, "offers the address %s", host)
         self.client.update_status(address=self._listeners[host].address, machine=self.network.machine)
 
     def _update_hints(self) -> None:

@@ -263,8 +263,7 @@ class StoreClient(JobClient):
                 job = Job.from_log(answer[len(log) :], job) if answer.startswith(log) else Job.from_log(answer)
                 log = answer
                 pause = _FIRST_POLL_SECONDS
-                self.job = job
-                self._changed.set()
+                self._set_job(job)
                 if self._site not in job.roster:
                     self._has_mail.set()
             is_woken = self._wake.wait(pause if self.is_busy else IDLE_SECONDS)

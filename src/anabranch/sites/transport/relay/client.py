@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from aiohttp import ClientWebSocketResponse, WSMsgType
 
 from anabranch.errors import CommunicationError, UsageError
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import Event
 from anabranch.sites.log.heartbeats import BEAT_SECONDS, SiteStatus
 from anabranch.sites.log.job import get_name, parse_job
@@ -156,6 +157,7 @@ class RelayClient(JobClient):
     def _note_failure(self, error: DialError) -> None:
         """Record why the coordinator cannot be reached, or raise an error if another try cannot help."""
         self.problem = str(error)
+        trace(self.process, "cannot connect to the coordinator: %s", error)
         # Once the job runs, another certificate may be a network's login page, or a restart with the wrong keys.
         if error.cause == "token" or (error.cause == "certificate" and self.job is None):
             kind = UsageError if self.job is None else CommunicationError
@@ -194,8 +196,7 @@ class RelayClient(JobClient):
             if "settings" in answer:
                 self._job_settings = dict([answer["settings"]])
             if "job" in answer:
-                self.job = parse_job(answer["job"])
-                self.wake()
+                self._set_job(parse_job(answer["job"]))
             if "beats" in answer and self.job:
                 self.absent = answer["absent"]
                 self.endings = answer["endings"]

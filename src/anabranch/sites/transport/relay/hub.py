@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
 from anabranch.sites.log.events import (
     Admit,
     Claim,
@@ -26,6 +27,8 @@ from anabranch.sites.log.job import Job, get_site, make_token
 from anabranch.sites.transport.relay.messages import MAX_TEXT_BYTES, Malformed, parse_message
 
 EXITED = "its process exited"
+
+_RELAY = "relay"  # in place of the ID of a process
 
 # With this limit on what sites can add to a job, it stays so small that they can restore it in one message.
 _MAX_JOB_BYTES = MAX_TEXT_BYTES // 4
@@ -80,6 +83,7 @@ class Hub:
     """
 
     def __init__(self, on_change: Callable[[Job], None] = lambda _: None) -> None:
+        enable_if_requested()
         self.job = Job()
         self.heartbeats: dict[str, Heartbeat] = {}
         self.suspect = ""
@@ -230,9 +234,12 @@ class Hub:
     def _apply(self, event: Event) -> None:
         job = self.job.apply(event)
         if job == self.job:
+            trace(_RELAY, "ignores %r", event)
             return
         if isinstance(event, _GROWING) and len(job.to_log()) > max(_MAX_JOB_BYTES, len(self.job.to_log())):
             raise Malformed("an event that makes the job too large")
+        trace(_RELAY, "applies %r", event)
+        trace_job(_RELAY, job)
         self.job = job
         self._on_change(job)
         for session in self._sessions.values():
