@@ -3,9 +3,11 @@
 import threading
 
 import pytest
+import torch
 from greenlet import getcurrent, greenlet
 
-from anabranch.integrations.spread.adapters import make_resumable
+import anabranch
+from anabranch.integrations.spread.adapters import UserLoopTask, make_resumable
 
 
 def test_error_arrives_although_another_thread_has_dropped_a_paused_greenlet():
@@ -20,3 +22,21 @@ def test_error_arrives_although_another_thread_has_dropped_a_paused_greenlet():
 
     with pytest.raises(ValueError, match="from the strategy"):
         make_resumable(run)()
+
+
+def test_error_in_the_loop_ends_the_paused_strategy(monkeypatch):
+    epochs, ended = UserLoopTask.epochs, []
+
+    def watch(*arguments, **options):
+        try:
+            yield from epochs(*arguments, **options)
+        finally:
+            ended.append(True)
+
+    monkeypatch.setattr(UserLoopTask, "epochs", watch)
+    model = torch.nn.Linear(2, 1)
+    replica = anabranch.spread(model, torch.optim.SGD(model.parameters()), "diloco", every=4)
+    assert not ended
+    with pytest.raises(ValueError, match="from the loop"), replica:
+        raise ValueError("from the loop")
+    assert ended

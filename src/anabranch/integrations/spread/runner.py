@@ -127,6 +127,7 @@ class Runner:
     def hooked(self) -> Iterator[None]:
         """Install the hooks on the optimizer's steps for the duration of the context."""
         with ExitStack() as stack:
+            stack.callback(self._drop_greenlet)
             for optimizer in self._optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._on_step))
                 stack.enter_context(optimizer.register_step_post_hook(self._on_step_end))
@@ -257,6 +258,13 @@ class Runner:
         self._resume = make_resumable(run)
         self._switch()
         self.flat.push()
+
+    def _drop_greenlet(self) -> None:
+        """End the strategy if an error in the user's loop has left it paused.
+
+        It refers to this object. Python 3.15 collects such a cycle, but prints an error for each generator in it.
+        """
+        self._resume = lambda: None
 
     def _switch(self) -> None:
         """Resume the greenlet that runs the distributed strategy, until it next waits for the user's training loop.
