@@ -146,8 +146,10 @@ class Trainer:
                 if not self._try(lambda: membership.confirm_entry(self._export)):
                     self._enter_until_member()
                 return
-            membership.protocol.client.update_status(is_trained=True)
-        if site.checkpoint and site.checkpoint[0].round >= self.position.round:
+            loads = membership.offer_state(site.checkpoint[0].round)
+        else:
+            loads = site.checkpoint is not None
+        if loads:
             position, self.steps, first = site.checkpoint
             self.weights = first * (self.positions + 1).double()
             self._attach(position)
