@@ -88,7 +88,7 @@ def use(client: JobClient) -> object:
     client.post(Call(attempt="1", site="a#1"))
     client.update_status(is_traned=True)  # wrong
     client.update_status(skips_to="4")  # wrong
-    client.post(Call(attempt="1", sight="a#1"))  # wrong
+    client.post(Call(attempt="1", sitte="a#1"))  # wrong
     return client.get_heartbeat("a#1").status.skip_to  # wrong
 """
 

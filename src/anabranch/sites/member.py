@@ -89,12 +89,12 @@ class Round(NamedTuple):
 
 
 class _WaitFlags(NamedTuple):
-    """What a process knows of the work for which it waits. The site acts on those that any of its processes has set.
+    """The state of the work for which a process waits. The site acts on the flags that any of its processes has set.
 
     Attributes:
         is_running: Its work has not ended.
         is_outside: It waits to become a member.
-        lacks_state: The job cannot go on until this site, or another, has loaded a saved state.
+        lacks_state: The job cannot continue until this site, or another, has loaded a saved state.
         is_blocked: It can name what it waits for, such as the coordinator or more sites.
         may_stop: The wait has lasted so long that a signal should end it.
         has_state: Its work has ended with the state of another site.
@@ -484,7 +484,7 @@ class Membership:
             missing_round = admission.missing_round
             own_flags = self._describe_wait(outcome, is_done=is_done, seconds=self._system.now() - began)
             flags = _WaitFlags(*map(bool, self.processes.max(*own_flags)))
-            # The processes may go on only with the same kind of outcome, or they would hold different states.
+            # The processes may continue only with the same kind of outcome, or they would hold different states.
             is_divided = flags.has_state and flags.has_other_outcome
             if not (flags.is_running or is_divided):
                 self.waited += self._system.now() - began

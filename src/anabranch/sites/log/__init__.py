@@ -1,1 +1,1 @@
-"""What all processes know of a job: its events and heartbeats, and the state and the verdicts that follow from them."""
+"""The events and the heartbeats of a job, and the state and the verdicts that follow from them."""

@@ -1,1 +1,1 @@
-"""What a site tells of its loss and speed, and the status that an observer makes of that."""
+"""The loss and the speed that a site reports, and the status that an observer makes of them."""

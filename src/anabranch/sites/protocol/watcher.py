@@ -1,4 +1,4 @@
-"""The loop in which a process waits for its job, what it is waiting for, and the limit on every such wait."""
+"""The loop in which a process waits for its job, the cause of the wait, and the limit on every such wait."""
 
 import threading
 from collections.abc import Iterator
