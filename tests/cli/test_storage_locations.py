@@ -9,6 +9,7 @@ import pytest
 from cli_helpers import TINY, error_message_of, write_data
 
 import anabranch
+from anabranch.cli.main import main
 from anabranch.errors import StorageError, UsageError
 from anabranch.estimators import MLPClassifier
 from anabranch.utils.files import check_local_path
@@ -73,6 +74,12 @@ def test_functions_refuse_a_url_as_a_path(write, kind):
     with pytest.raises(UsageError, match="is a URL"):
         write(kind(URL))
     assert not any(Path().iterdir())
+
+
+def test_column_may_be_named_by_a_url():
+    rows = (f"{number},{number % 2}" for number in range(20))
+    Path("rows.csv").write_text("\n".join(["size,https://example.org/kind", *rows]))
+    assert main(["train", "rows.csv", "--target", "https://example.org/kind", "--epochs", "1", "--out", "run"]) == 0
 
 
 def test_folder_that_an_earlier_release_made_of_a_url_is_still_a_path():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from anabranch.errors import CheckpointError
 from anabranch.training.callbacks.recorder import Recorder
 from anabranch.training.run_directory import read_record
 from anabranch.types import Step
@@ -50,3 +51,11 @@ def test_return_to_a_checkpoint_inside_the_gap_shortens_the_gap(log):
         recorder = Recorder(path, prefixes[1])
     Recorder(path, record(recorder, [6]))
     assert list_steps(path) == [0, 1, 2, 6]
+
+
+def test_log_with_other_lines_is_refused_and_left_as_it_is(log):
+    path, prefixes = log
+    path.write_bytes(content := path.read_bytes().replace(b"\n", b"\r\n"))
+    with pytest.raises(CheckpointError, match="its content differs"):
+        Recorder(path, prefixes[0])
+    assert path.read_bytes() == content

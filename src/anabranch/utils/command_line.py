@@ -33,8 +33,10 @@ _SYNONYMS = {
     **dict.fromkeys(("--port", "--host", "--bind", "--address"), "--listen"),
 }
 """Our flags for those of other tools that are spelled too differently to be found as typos."""
-_MAY_HOLD_URL = frozenset(("join", "address", "coordinator", "listen", "prompt"))
-"""The fields whose value is an address or free text. In any other, a URL would be mistaken for a path or a name."""
+_ADDRESSES = ("join", "address", "coordinator", "listen")
+_COLUMNS_AND_CLASSES = ("labels", "target", "ignore", "categorical", "numeric", "sample_weight", "keep", "label")
+_MAY_HOLD_URL = frozenset((*_ADDRESSES, *_COLUMNS_AND_CLASSES, "class_weight", "prompt"))
+"""The fields whose value is an address or the user's own text. In any other, a URL would be mistaken for a path."""
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (
     ("world", "nccl", " For NCCL, use --device cuda with mpi or torch."),

@@ -150,18 +150,22 @@ def _encode_line(line: dict[str, Any]) -> bytes:
 
 def _cut_log(path: Path, prefix: LogPrefix) -> "hashlib._Hash":
     """Remove the lines after `prefix` from the log, and return the hash of the rest. A gap replaces missing lines."""
-    digest, position, size, ends_with_gap = hashlib.sha256(), 0, 0, False
+    digest, position, size, ends_with_gap, is_misaligned = hashlib.sha256(), 0, 0, False, False
     with path.open("ab+") as file:
         file.seek(0)
         for line in file:
             is_gap = line.startswith(GAP_PREFIX.encode())
             end = _read_gap_end(line) if is_gap else position + len(line)
-            if end is None or end > prefix.length or not line.endswith(b"\n"):
+            if position == prefix.length or end is None or not line.endswith(b"\n"):
+                break
+            if end > prefix.length:
+                is_misaligned = not is_gap  # A checkpoint may lie inside a gap, but never inside a line.
                 break
             digest.update(line)
             position, size, ends_with_gap = end, size + len(line), is_gap
         is_short = position < prefix.length
-        if prefix.length and not (is_short or ends_with_gap) and digest.hexdigest() != prefix.sha256:
+        can_verify = prefix.length and not (is_short or ends_with_gap)
+        if is_misaligned or (can_verify and digest.hexdigest() != prefix.sha256):
             raise CheckpointError(
                 f"{path} has changed since the checkpoint was written (its content differs). Restore the file, or "
                 "delete it to resume without the earlier curves."
