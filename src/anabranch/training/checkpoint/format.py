@@ -27,6 +27,7 @@ import hashlib
 import json
 import os
 import shutil
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -110,13 +111,12 @@ def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
     its first checkpoint, and lose its work until then.
     """
     # These names count as those of unpublished checkpoints, so a later run removes what a kill leaves behind.
-    first, second = (directory.checkpoints / f".{'0' * digits}.partial" for digits in (7, 8))
+    first, second = (directory.checkpoints / f".{time.time_ns()}{number}.partial" for number in range(2))
     draft, file = first / ".state.json.partial", first / "state.json"
     is_new = not directory.checkpoints.exists()
     operation = "creating a directory"
     try:
-        shutil.rmtree(second, ignore_errors=True)
-        first.mkdir(parents=True, exist_ok=True)
+        first.mkdir(parents=True)
         operation = "writing a file"
         file.write_bytes(b"old")
         draft.write_bytes(b"new")
@@ -131,8 +131,6 @@ def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
         operation = "renaming a directory"
         rename(first, second)
         sync_folder(directory.checkpoints)
-        operation = "deleting a directory"
-        shutil.rmtree(second)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise storage_error(directory.checkpoints, error) from error
@@ -141,7 +139,8 @@ def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
             "writable directory on a local disk or a network file system, and not the mount of a bucket."
         ) from error
     finally:
-        shutil.rmtree(first, ignore_errors=True)
+        for folder in (first, second):
+            shutil.rmtree(folder, ignore_errors=True)  # NFS may refuse that for a while, which does no harm.
         if is_new:
             with suppress(OSError):
                 directory.checkpoints.rmdir()
