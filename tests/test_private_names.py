@@ -315,3 +315,26 @@ def test_lightning():
     assert compat.find_averaged_model(callback) is None
     callback.setup(lightning.Trainer(accelerator="cpu", logger=False), lightning.LightningModule(), "fit")
     assert isinstance(compat.find_averaged_model(callback), lightning.LightningModule)
+
+
+@pytest.mark.parametrize("is_older_torch", [False, True])
+def test_mode_stays_active_inside_a_function_that_is_called_without_override(is_older_torch, monkeypatch):
+    if is_older_torch:
+        monkeypatch.delattr(torch.overrides, "redispatch_function", raising=False)
+    seen = []
+
+    class Recording(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            seen.append(func)
+            if func is not torch.autograd.backward:
+                return func(*args, **(kwargs or {}))
+            with self:
+                return torch_compat.call_without_override(func, types, args, kwargs or {})
+
+    x = torch.ones(2, requires_grad=True)
+    x.register_hook(torch.neg)
+    loss = x.sum()
+    with Recording():
+        torch.autograd.backward(loss)
+    assert x.grad.tolist() == [-1, -1]
+    assert torch.neg in seen
