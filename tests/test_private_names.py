@@ -186,6 +186,7 @@ def test_compiler():
     compiled = torch.compile(module, backend="eager")
     assert torch_compat.is_compiler_loaded()
     assert (torch_compat.get_uncompiled(compiled), torch_compat.get_uncompiled(module)) == (module, None)
+    assert [torch_compat.remove_wrapper_names(name) for name, _ in compiled.named_parameters()] == ["weight", "bias"]
     assert (torch_compat.is_compiled(compiled), torch_compat.is_compiled(module)) == (True, False)
     module.compile(backend="eager")
     assert torch_compat.is_compiled(module)

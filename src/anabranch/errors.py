@@ -15,7 +15,10 @@ _OPTION = re.compile(r"\0(\w+)(?:=([^\0]*))?\0")  # written by `flag`; paths and
 TOKEN_PREFIX = "anabranch1."
 """The start of a token for a coordinator, by which messages recognize one that was passed in the wrong place."""
 
-_TOKEN = re.compile(rf"{re.escape(TOKEN_PREFIX)}[\w.-]{{20,}}")
+ANY_TOKEN_PREFIX = re.compile(r"anabranch([0-9]+)\.")
+"""The same for all versions of the token."""
+
+_TOKEN = re.compile(rf"{ANY_TOKEN_PREFIX.pattern}[\w.-]{{20,}}")
 _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 

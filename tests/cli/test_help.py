@@ -19,7 +19,7 @@ from anabranch.training.config.arguments import SimulateArguments, TrainArgument
 from anabranch.utils.command_line import list_options
 from anabranch.utils.option_names import to_standard_name
 
-KINDS = {"train": TrainArguments, "simulate": SimulateArguments, "compare": CompareArguments}
+KINDS = {"join": TrainArguments, "train": TrainArguments, "simulate": SimulateArguments, "compare": CompareArguments}
 
 
 @pytest.fixture

@@ -52,8 +52,8 @@ def test_invite_prints_only_the_token_and_closes_its_file_to_others(tmp_path, ca
         ("status https://127.0.0.1:1", "needs a token"),
         ("status https://127.0.0.1:1 --token-file none", "Cannot read the token in none"),
         ("status 127.0.0.1:1 --token-file none", "Add https://"),
-        ("doctor --token-file none", "no effect without --join"),
-        ("train --token-file none", "--token-file has no effect without --join"),
+        ("doctor --token-file none", "Cannot read the token in none"),
+        ("train --token-file none", "Cannot read the token in none"),
         ("train --strategy diloco --every 4 --join 127.0.0.1:1 --site a --token-file none", "Add https://"),
         ("train --strategy diloco --every 4 --join https://127.0.0.1:1", "needs a token"),
     ],
@@ -146,3 +146,22 @@ def test_status_fits_a_terminal_and_escapes_what_sites_send():
     text = " ".join(" ".join(lines).split())
     assert "1,234,567 2.346 1,500,000 - 800 Mbit/s trains" in text
     assert "1,234,567 2.346 0 - 800 Mbit/s waits for 1 more to join" in text
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("doctor --token-file old.token", "no effect without --join"),
+        ("train --token-file old.token", "--token-file has no effect without --join"),
+        ("join old.token", "has no address. Add --join"),
+        ("status --token-file old.token", "needs ADDRESS"),
+        ("invite west --keys keys --address hub", "has no port"),
+        ("invite west --keys keys --address 0.0.0.0:29400", "No site can connect"),
+    ],
+)
+def test_token_without_a_usable_address_is_explained(command, message, capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(["invite", "east", "--keys", "keys"]) == 0
+    (tmp_path / "old.token").write_text(capsys.readouterr().out)
+    assert main(command.split()) == 2
+    assert message in " ".join(capsys.readouterr().err.split())

@@ -288,6 +288,29 @@ def test_untrained_site_waits_for_the_checkpoint_and_the_lost_rounds_are_reporte
     assert any("continues from round 1, and has lost 2 rounds" in str(each.message) for each in recwarn)
 
 
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_state_of_another_job_is_refused_whichever_has_more_rounds(is_resumed, coordinator, make_coordinator):
+    unrelated = abandon_job(make_coordinator(), *((24, 25) if is_resumed else (4, 5)))
+    own = abandon_job(make_coordinator(), 4, 5) if is_resumed else None
+    is_refused = threading.Event()
+    hooks = join_hooks(at_step(9, await_newcomer), at_step(13, lambda _: is_refused.wait(scale_timeout(60))))
+    first = start(train, coordinator, 0, state=own, min_replicas=1, before_step=hooks)
+    with coordinator.watch() as watcher:
+        wait_until(lambda: watcher.job and watcher.job.position.round == 2)
+    with pytest.raises(UsageError, match="holds the state of another job"):
+        train(coordinator, 1, state=unrelated, min_replicas=1)
+    is_refused.set()
+    assert first.result(scale_timeout(100)).steps == 16
+
+
+def test_loop_adopts_the_options_that_it_was_not_given(coordinator, recwarn):
+    first = start(train, coordinator, 0, outer_momentum=0.5)
+    wait_for_job(coordinator)
+    _, second = finish(first, start(train, coordinator, 1, every=None, min_replicas=None))
+    assert list_contributors(second) == ["01"] * 4
+    assert any("adopts the job's every=4, outer_momentum=0.5, min_sites=2" in str(each.message) for each in recwarn)
+
+
 def test_job_with_other_settings_cannot_replace_an_unfinished_one(coordinator):
     abandon_job(coordinator, 4, 5)
     with pytest.raises(UsageError, match=r"every is 8 here.*unfinished at round 1\. To begin a new job"):

@@ -9,7 +9,7 @@ from anabranch.sites.log.job import make_site_id
 from anabranch.sites.log.pace import add_round, compute_shares, suggest_batches
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
 from anabranch.sites.protocol.layout import Layout
-from anabranch.strategies.sync.checksums import HASH_MODULUS, hash_by_position, sample_weights, sum_weights
+from anabranch.strategies.sync.checksums import project_values, sample_weights, sum_weights
 
 SHAPES = [torch.Size(shape) for shape in ([7, 3], [1], [16, 2, 2], [0, 4], [5])]
 WEIGHTS = torch.arange(1.0, 92, dtype=torch.float64)
@@ -46,8 +46,9 @@ def test_checksums_of_the_shards_add_up_to_those_of_the_model(size):
     samples = torch.tensor([sample_weights(parts, 5, layout)[0] for parts, layout in shards])
     torch.testing.assert_close(samples.sum(0), torch.tensor(sample_weights([WEIGHTS], 5)[0]))
     assert torch.tensor([sum_weights(*shard) for shard in shards]).sum(0).tolist() == sum_weights([WEIGHTS])
-    hashes = hash_by_position(WEIGHTS[:size], 0) + hash_by_position(WEIGHTS[size:], size)
-    assert hashes % HASH_MODULUS == hash_by_position(WEIGHTS, 0) != hash_by_position(WEIGHTS.flip(0), 0)
+    sums = project_values(WEIGHTS[:size], 0) + project_values(WEIGHTS[size:], size)
+    torch.testing.assert_close(sums, project_values(WEIGHTS, 0))
+    assert not torch.allclose(sums, project_values(WEIGHTS.flip(0), 0))
 
 
 def test_updates_count_by_their_examples_and_equal_ones_by_exactly_one():

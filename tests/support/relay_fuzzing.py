@@ -12,6 +12,7 @@ from collections import Counter
 from contextlib import suppress
 
 from anabranch.errors import UsageError
+from anabranch.sites.log.events import PROTOCOL
 from anabranch.sites.log.job import Job, parse_job
 from anabranch.sites.monitoring.monitor import JobMonitor
 from anabranch.sites.transport.base import BaseConnections
@@ -35,7 +36,7 @@ class Wires(BaseConnections):
 
 def draw_message(rng, job, site):
     link = {"round_trip": 0.1, "connections": 0}
-    claimed = job if job.members and rng.random() < 0.7 else Job(settings_hash="h", members=[site])
+    claimed = job if job.members and rng.random() < 0.7 else Job(settings_hash="h", definition="h", members=[site])
     events = [
         *[
             {
@@ -67,7 +68,9 @@ def draw_message(rng, job, site):
     status = {"time": rng.random(), "timeout": 10.0, "step": 3, "loss": 2.5, "round_loss": [job.position.round, 2.0]}
     status |= {"waits": True, "missing": 0, "tokens_per_second": 9.0, "link_bytes_per_second": 1e6, "settings": "h"}
     messages = [{"type": "event", "event": event | {"id": f"{rng.getrandbits(32):x}"}, "size": 1} for event in events]
-    messages += [{"type": "beat", "status": status}] * 4 + [{"type": "settings", "digest": "h", "text": "{}"}]
+    messages += [{"type": "beat", "status": status}] * 4 + [
+        {"type": "settings", "protocol": PROTOCOL, "digest": "h", "text": "{}"}
+    ]
     return json.loads(json.dumps(rng.choice([*messages, {"type": "bye"}])))
 
 

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import defaultdict
 from itertools import combinations
 
 from site_world import RuleBroken
@@ -29,8 +30,11 @@ class Referee:
         self._highest = 0  # the latest round of an unfinished job in this store
         self._resumed = None  # the time and the position at which the job was resumed, until its next round
         self._claimants = set()
+        self._replaced = []  # the earlier jobs in the store, each with the time of its end
         self._alone = []  # the times of the last rounds, if they had too few sites
         self._started_at = 0.0
+        self.bases = defaultdict(str)  # the trained model from which each job has truly begun, by its ID
+        self._from_checkpoint = set()  # the IDs of the jobs that a checkpoint has brought to this store
 
     # What happens.
 
@@ -39,13 +43,17 @@ class Referee:
 
     def note_start(self, site):
         self._sites[site.id] = site
+        self.bases[site.origin.job_id] = site.base
         self.note(
-            f"{site.name} starts " + (f"from round {site.checkpoint[0].round}" if site.checkpoint else "untrained")
+            f"{site.name} starts "
+            + (f"from round {site.checkpoint[0].round}" if site.checkpoint else site.base or "untrained")
         )
 
     def note_coordinator(self, server):
+        self._replaced.append((self._world.now, self.job))
         self.server, self.job, self._highest = server, Job(), 0
         self._started_at = self._world.now
+        self._from_checkpoint = set()
         if self._world.now:
             self.note_fault("the coordinator starts")
 
@@ -112,12 +120,21 @@ class Referee:
             self._check_commit(before, job)
 
     def _check_claim(self, before, job):
+        self._replaced.append((self._world.now, before))
         has_trained = before.position.round > 0 and not before.is_finished
         if (has_trained or before.members) and job.settings_hash != before.settings_hash:
             raise RuleBroken("A job with other settings has replaced an unfinished one.")
         if has_trained and job.position.round == 0:
             raise RuleBroken("Untrained weights have replaced a trained job.")
-        if before.members and job.position.round <= before.position.round:
+        old, new = before.position.job_id, job.position.job_id
+        is_random = not (self.bases[new] or job.position.round)
+        if old != new and job.settings_hash == before.settings_hash and not before.is_finished:
+            if self.bases[old] not in ("", self.bases[new]) and (before.members or has_trained or is_random):
+                raise RuleBroken("Unrelated weights have replaced those of a trained model.")
+            if has_trained and (old in self._from_checkpoint or job.position.round <= before.position.round):
+                raise RuleBroken("Unrelated weights have replaced a job that had not begun anew, or had more rounds.")
+        wins_at_start = self.bases[new] and not (self.bases[old] or before.position.round)
+        if before.members and job.position.round <= before.position.round and not wins_at_start:
             raise RuleBroken("A state without more rounds has replaced a job that has members.")
         if job.settings_hash != self.digest or not job.position.round:
             self._check_start(job)
@@ -125,6 +142,8 @@ class Referee:
         if claimant and claimant.checkpoint and claimant.checkpoint[0] == job.position and not claimant.has_trained:
             if claimant.id not in self._claimants and not self._resumed:
                 self._resumed = (self._world.now, before, job.position)
+            if old != new and job.members == [claimant.id] and job.lineage.startswith(claimant.id) and not job.last:
+                self._from_checkpoint.add(new)
             self._claimants.add(claimant.id)
         else:
             self._resumed = None
@@ -145,7 +164,11 @@ class Referee:
             if not any(f"has lost {lost} round" in text for _, text in self._warnings):
                 self._world.call_later(1, lambda: self._check_warning(job, lost))
         for site in self._list_untroubled(now - AFTERMATH) if not self._list_recent() else ():
-            if job.settings_hash == self.digest and site.position.round > number:
+            if (
+                job.settings_hash == self.digest
+                and site.position.round > number
+                and "another job" not in site.waiting_for
+            ):
                 raise RuleBroken(f"The job trains on, although {site.name} holds round {site.position.round}.")
         if self._resumed:
             self._check_grace(*self._resumed)
@@ -240,6 +263,13 @@ class Referee:
     def check_transfer(self, trainer, before):
         if trainer.position.round < before.round:
             raise RuleBroken(f"{trainer.site.name} gave up round {before.round} for round {trainer.position.round}.")
+        site, old, new = trainer.site, before.job_id, trainer.position.job_id
+        if old != new:
+            is_checkpoint = site.checkpoint and site.checkpoint[0] == before
+            if is_checkpoint or self.bases[old] not in ("", self.bases[new]):
+                raise RuleBroken(f"Unrelated weights have replaced the trained ones of {site.name}.")
+            if before.round and site.has_trained and old not in site.kept:
+                raise RuleBroken(f"{site.name} has not kept its round {before.round} of a job that was replaced.")
         self.check_weights(trainer)
 
     def check_end(self, site):
@@ -253,10 +283,23 @@ class Referee:
             raise RuleBroken(f"{site.name} has died while it was training.")
         if "cannot reach" in text and has_cuts and f"{site.name} at" in text and text.count(" at 10.") == 2:
             return
-        if "another job" in text and site.position.round <= self._highest:
+        if "another job" in text or "would be lost" in text:
+            self._check_refusal(site)
             return
         if "the model is" not in text or "stranger" not in {each.name for each in self._sites.values()}:
             raise RuleBroken(f"{site.name} has ended without a good reason.")
+
+    def _check_refusal(self, site):
+        """Check that the weights of a refused site were unrelated to those of some recent job, and could not win."""
+        own = site.checkpoint[0] if site.checkpoint and self._simulated.loads_late else site.position
+        jobs = [self.job, *(job for ended, job in self._replaced if ended > site.began)]
+        for job in jobs:
+            other = job.position.job_id
+            has_other_base = self.bases[other] not in ("", self.bases[own.job_id])
+            has_rounds = job.position.round and (job.position.round >= own.round or job.origin.is_resumed)
+            if other != own.job_id and (has_other_base or has_rounds):
+                return
+        raise RuleBroken(f"{site.name} was refused, although its weights should have won.")
 
     def check_result(self, sites):
         results = {(trainer.steps, trainer.position) for site in sites for trainer in site.trainers}

@@ -31,6 +31,7 @@ from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreSer
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites import member
+from anabranch.sites.log import origins
 from anabranch.sites.log.events import Drop
 from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
 from anabranch.sites.log.verdicts import Arrival
@@ -112,7 +113,7 @@ class Trainer:
         reduce = partial(site.reduce, self.process)
         processes = SiteProcesses(self.rank, settings.site_size, reduce, is_sharded(site.id))
         membership = self.membership = Membership(settings, site.origin, processes)
-        self._attach(site.origin)
+        self._attach(site.origin, site.base)
         try:
             self._enter()
             while not self._try(self._train):
@@ -130,11 +131,12 @@ class Trainer:
             self.site.job.disks[self.site.name] = (self.position, self.steps, float(self.weights[0]))
 
     def keep(self, _step):
+        self.site.kept.add(self.position.job_id)
         self.site.job.referee.note(f"{self.site.name} keeps its state of round {self.position.round}")
         return "kept"
 
-    def _attach(self, position):
-        self.membership.attach_state(position, self.layout, 10_000, Hooks(save=self.save, keep=self.keep))
+    def _attach(self, position, base):
+        self.membership.attach_state(position, self.layout, 10_000, Hooks(save=self.save, keep=self.keep), base)
 
     def _enter(self):
         """Enter as `train` does, with the checkpoint, or as `spread` does, which loads it afterwards."""
@@ -146,13 +148,13 @@ class Trainer:
                 if not self._try(lambda: membership.confirm_entry(self._export)):
                     self._enter_until_member()
                 return
-            loads = membership.offer_state(site.checkpoint[0].round)
+            loads = membership.offer_state(site.checkpoint[0])
         else:
             loads = site.checkpoint is not None
         if loads:
             position, self.steps, first = site.checkpoint
             self.weights = first * (self.positions + 1).double()
-            self._attach(position)
+            self._attach(position, site.job.referee.bases[position.job_id])
         self._enter_until_member()
 
     def _enter_until_member(self, **options):
@@ -246,6 +248,7 @@ class Site:
         self.id = make_site_id(name, f"{world.take_number():x}", size, is_sharded=has_shards)
         self.origin = Position(world.take_number(), 0, 0)
         self.checkpoint, self.began, self.has_trained = job.disks.get(name), world.now, False
+        self.base, self.kept = "" if self.checkpoint else job.bases.get(name, ""), set()
         self.pace = job.pace * world.rng.uniform(0.8, 1.2) * (3 if name == job.slow_site else 1)
         self.reduce, self.error = Reducer(size), None
         self.trainers = [Trainer(self, rank, Process(world, self.host)) for rank in range(size)]
@@ -260,6 +263,11 @@ class Site:
     @property
     def position(self):
         return self.trainers[0].position
+
+    @property
+    def waiting_for(self):
+        membership = self.trainers[0].membership
+        return membership.protocol.watcher.waiting_for if membership else ""
 
     def kill(self):
         for trainer in self.trainers:
@@ -290,11 +298,14 @@ class SimulatedJob:
         self.loads_late, self.limit = rng.random() < 0.5, sys.maxsize
         self.long_preparation = ("b", rng.randrange(40))  # as for a large model. Most jobs end before that step.
         self.hub = Host("coordinator", "10.0.0.1", rng.uniform(0.001, 0.01))
-        everyone = enumerate([*self.names, "newcomer", "stranger"])
+        everyone = enumerate([*self.names, "newcomer", "stranger", "unrelated"])
         self.hosts = {name: Host(name, f"10.0.1.{n}", rng.uniform(0.005, 0.04)) for n, name in everyone}
         for name in self.slow_hosts:
             self.hosts[name].seconds_per_piece = min(0.15, self.pace / 8)
         self.sites, self.disks, self.faults, self._repairs = {}, {}, Counter(), 0
+        # The trained models from which sites begin. Only `train` knows of those, and it does not load late.
+        bases = [{}, {}, {"b": "ours"}, dict.fromkeys(self.names, "ours"), {"a": "ours", "b": "theirs"}]
+        self.bases = {} if self.loads_late else random.Random(f"bases {seed}").choice(bases)
         self.referee = Referee(self)
         options = ("kinds", "min_replicas", "deadline", "pace", "slow_site", "slow_hosts", "save_every", "loads_late")
         self.referee.note(f"{len(self.names)} sites, " + ", ".join(f"{n}={getattr(self, n)}" for n in options))
@@ -327,16 +338,25 @@ class SimulatedJob:
         def look():
             job = self.referee.job
             sites = [site for site in self.sites.values() if site.is_alive]
-            has_state = self.disks.keys() & set(self.names) or any(site.position.round for site in sites)
+            states = [self.disks[name][0] for name in self.names if name in self.disks]
+            states += [site.position for site in sites]
+            has_state = any(each.round and each.job_id == job.position.job_id for each in states)
+            has_state |= any(each.round > job.position.round for each in states)
+            waits = {site.name: site.waiting_for for site in sites}
             is_foreign = job.settings_hash not in ("", self.referee.digest)
+            is_foreign |= len(waits) == len(self.names) and all("trained model" in each for each in waits.values())
             if not self._repairs and (is_foreign or (job.has_progress and not (has_state or job.members))):
                 self.referee.note("the operator begins a new job")
                 self._kill_all(0.1)
                 self._restart_coordinator(0.05)
             for name in self.names:
+                if not self._repairs and "another job uses" in waits.get(name, ""):
+                    self._stop(name)
                 if not (self._repairs or self.sites[name].is_alive):
                     if "another job" in str(self.sites[name].error):
                         self.disks.pop(name, None)
+                    if "would be lost" in str(self.sites[name].error):
+                        self.bases.pop(name, None)
                     self._start(name)
             ids = {site.id for site in self.sites.values() if site.is_alive}
             is_complete = job.last and set(job.last.weights) == ids and len(ids) == len(self.names)
@@ -485,6 +505,16 @@ class SimulatedJob:
         self._start("stranger", "another")
         self._later(self._draw_seconds() + 1, partial(self._stop, "stranger"))
 
+    def _start_unrelated(self):
+        """Start a site with the same model but other trained weights: a checkpoint, or the start of a fine-tuning."""
+        self._stop("unrelated")
+        rounds = self.rng.choice([1, 1000] if self.loads_late else [0, 1, 1000])
+        position = Position(self.world.take_number(), rounds, 1 << 32)
+        self.disks["unrelated"] = (position, rounds, 7.0) if rounds else None
+        self.bases["unrelated"] = "unrelated"
+        self._start("unrelated")
+        self._later(self._draw_seconds() + 1, partial(self._stop, "unrelated"))
+
 
 FAULTS = {
     SimulatedJob._kill: 3,
@@ -501,6 +531,7 @@ FAULTS = {
     SimulatedJob._change_address: 1,
     SimulatedJob._visit_behind_firewall: 2,
     SimulatedJob._start_stranger: 1,
+    SimulatedJob._start_unrelated: 3,
 }
 
 
@@ -519,6 +550,7 @@ REVERTS = {
         (Admission, "list_waiting", lambda _, job: [*job.candidates]),
     ],
     "blame": [(EvictionPolicy, "drop_unreachable", drop_newest)],
+    "origin": [(origins, "_may_give_way", lambda *_: True)],
 }
 """The safeguards that can be undone, each as the attributes that replace it."""
 

@@ -331,6 +331,8 @@ class StoreServer:
         self._on_append(value.encode())
 
     def compare_set(self, key, expected, desired):
+        if not expected:
+            return self.values.setdefault(key, desired.encode())
         if self.values.get(key) == expected:
             self.values[key] = desired
         return self.values.get(key, expected)

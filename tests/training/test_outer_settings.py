@@ -93,16 +93,15 @@ def test_winner_of_a_comparison_chooses_again_for_its_own_length(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:The round at step 2 has no update from the site stubborn")
 def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path):
     coordinator = Coordinator()
     site = {"join": coordinator.address, "min_replicas": 2, "max_steps": 4, "optimizer": "muon"}
     strategy = "diloco --every 2 --outer-learning-rate 0.9 --outer-momentum"
     waiting = start(fit, f"{strategy} 0.25", site="first", **site)
     wait_until(
-        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 2", "?", "?").partition(b"claim")[2]
+        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 3", "?", "?").partition(b"claim")[2]
     )
-    with pytest.raises(UsageError, match=r"outer_momentum=0\.25, but this site has 0\.9 and 0\.5"):
+    with pytest.raises(UsageError, match=r"outer_momentum is 0\.5 here, but 0\.25 in the job"):
         fit(f"{strategy} 0.5", site="stubborn", **site)
     newcomer = fit("diloco --every 2", site="late", out=tmp_path, **site)
     assert read_settings(tmp_path) == (0.9, 0.25)

@@ -217,7 +217,8 @@ def fit(
             gives that up. The default, "auto", is "native" if each process has its own GPU, and otherwise "ordered".
         join: Address of `anabranch coordinator`, to train as one site of a job whose sites start separately, and may
             fail and join: "https://HOST:PORT", or "HOST:PORT" for one without keys. A site is one worker, which
-            `parallelism="fsdp"` can shard.
+            `parallelism="fsdp"` can shard. It adopts the job's options that it is not given, and the job's preparation
+            of the data. Default: the address in the token of `token_file`.
         token_file: File with this site's token from `anabranch invite`, for an https:// address. Default: the token is
             in the environment variable ANABRANCH_TOKEN.
         site: Name of this site, which selects the order of its data. A name such as "0/3" reads only part 0 of 3.

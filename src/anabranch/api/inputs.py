@@ -19,7 +19,7 @@ from anabranch.api.targets import align_targets
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object
-from anabranch.data import DataRecord, Dataset, Source, as_dataset
+from anabranch.data import DataRecord, Dataset, Preparation, Source, as_dataset
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
@@ -38,6 +38,7 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.catalogue import UserStrategy
+from anabranch.training.config.kinds import JOB_TOPICS
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.inputs.data import log_dataset, make_config_id_finder, with_validation
@@ -111,6 +112,8 @@ class FitInputs:
         optimizer: Function that creates the optimizers of a module, or None if the optimizer was passed by name.
         scheduler: Function that creates the learning rate scheduler of an optimizer.
         original: The user's module, if `model` is a copy of it.
+        named: The options that the caller has passed, which a site does not adopt from its job.
+        shared: The preparation of the data in the job of which the run is a new site.
     """
 
     model: nn.Module | str
@@ -130,6 +133,8 @@ class FitInputs:
     optimizer: OptimizerFactory | None = None
     scheduler: SchedulerFactory | None = None
     original: nn.Module | None = None
+    named: frozenset[str] = frozenset()
+    shared: Preparation | None = None
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -236,6 +241,8 @@ class FitInputs:
         self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool
     ) -> tuple[Dataset, tuple[int, ...] | None]:
         batch_size = config.training.batch_size
+        # Other runs take the number of classes from their labels, and must do so again when they are resumed.
+        takes_classes = config.parallel.join is not None or isinstance(config.data.classes, str)
         dataset, shape = as_dataset(
             self.data,
             regression=self.loss is not None,
@@ -253,6 +260,8 @@ class FitInputs:
             collate_fn=self.collate_fn,
             columns=columns,
             any_targets=any_targets,
+            classes=config.data.listed_classes if takes_classes else None,
+            shared=self.data_note.shared_preparation if self.data_note else self.shared,
         )
         if not config.model.description.is_built_in:
             if test_batch_size := batch_size_of(self.test):
@@ -312,6 +321,27 @@ class FitInputs:
         if isinstance(self.model, str):
             return None
         return self.model if self.legacy.frozen_loss else bundle_with_loss(self.model, self.loss)
+
+    def list_replaced_options(self) -> list[str]:
+        """Return the options of a job that the caller's objects replace, so that a site cannot adopt them."""
+        names = list[str]()
+        if self.optimizer is not None:
+            names += [name for name in JOB_TOPICS["optimizer"] if name != "clip_norm"]
+        if self.scheduler is not None:
+            names += JOB_TOPICS["schedule"]
+        if self.strategy is not None:
+            names.append("strategy")
+        if self.strategy is not None and not isinstance(self.strategy, type):
+            names += [*JOB_TOPICS["strategy"], *JOB_TOPICS["optimizer"], *JOB_TOPICS["schedule"]]
+        return names
+
+    def with_shared(self, shared: Preparation | None) -> "FitInputs":
+        """Return these inputs for a site that adopts the `shared` preparation of the data."""
+        if shared is None:
+            return self
+        inputs = dataclasses.replace(self, shared=shared)
+        vars(inputs)["module"] = self.module  # A second bundle with the loss would not be the one that is trained.
+        return inputs
 
     def for_resuming(self, folder: RunDirectory) -> "FitInputs":
         """Return a copy of these inputs that is set up to resume the run in `folder`.

@@ -215,7 +215,7 @@ def load_run_data(config: Config, data_note: DataRecord | None = None) -> DataSp
     return load_unscaled(
         options.data,
         **config.load_arguments,
-        classes=options.classes,
+        classes=options.listed_classes,
         validation_fraction=options.validation_fraction,
         known=data_note.preparation if data_note else None,
         dtype=config.training.feature_dtype,

@@ -1,5 +1,6 @@
 """The run directory of `fit`: creating or reopening it, and restoring the settings of a resumed run."""
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.state import state_tensors
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import matches_saved_cluster
+from anabranch.training.config.kinds import PUBLISHED_OPTIONS
 from anabranch.training.config.resolution import SHORT_RUN_STRATEGY
 from anabranch.training.config.schema import (
     GROUP_OF,
@@ -32,14 +34,18 @@ from anabranch.utils.notices import notice
 _PLACEMENT = "# tasks_per_node = "  # A comment, so that the stored file remains a valid cluster file.
 
 
-def inherit_stored_settings(config: Config) -> Config:
+def inherit_stored_settings(config: Config, given: Collection[str] = PUBLISHED_OPTIONS) -> Config:
     """Return `config` with its automatic settings replaced by the values that the resumed run used.
 
-    If the run directory holds no run, return `config` unchanged.
+    If the run directory holds no run, return `config` unchanged. A site also keeps the job's options that are not
+    `given`, since it may have adopted them.
     """
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
     stored, excluded = directory.read_config(), {"processes", "max_seconds"}
+    if stored.parallel.join is not None:
+        adopted = [name for name in PUBLISHED_OPTIONS if name not in given]
+        config = config.with_options(**{name: stored[name] for name in adopted})
     if stored.parallel.strategy != SHORT_RUN_STRATEGY:  # The default never stands for another one.
         excluded.add("strategy")
     names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in excluded]

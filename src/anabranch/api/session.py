@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import cache
 from numbers import Integral
@@ -44,11 +44,13 @@ from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint.manager import load_virtual_times
+from anabranch.training.config.kinds import find_given_options
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_device, using_device
 from anabranch.training.inputs.data import check_table_encoding
 from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.inspection.model_checks import check_not_sharded
+from anabranch.training.joining.joiner import Joiner
 from anabranch.training.resume import keep_later_changes
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, split_run_step
@@ -103,8 +105,10 @@ def execute_fit(
         if is_restart and not resume and (folder := RunDirectory(Path(config.run.out or ""))).config.is_file():
             config = keep_later_changes(folder, config)
         resume = bool(resume) or is_restart
+        inputs = replace(inputs, named=find_given_options(config, inputs.named))
         if resume and config.run.out is not None:
-            inputs, config = inputs.for_resuming(RunDirectory(Path(config.run.out))), inherit_stored_settings(config)
+            inputs = inputs.for_resuming(RunDirectory(Path(config.run.out)))
+            config = inherit_stored_settings(config, [*inputs.named, *inputs.list_replaced_options()])
         config = resolve_backend(config)
         backend = config.parallel.world
         if cluster is not None and backend in PROCESS_BACKENDS:
@@ -205,15 +209,19 @@ def _set_up_and_train(
             check_same_options(config, comm)
             partitioned_data = load_fit_data(config, inputs, comm)
 
-        def resolve(final_config: Config) -> ResolvedRun:
+        def resolve(final_config: Config, shared: Preparation | None) -> ResolvedRun:
             final_config = fit_vocabulary(final_config, inputs.data, inputs.test)
-            dataset, user_objects = partitioned_data or load_fit_data(final_config, inputs)
+            dataset, user_objects = partitioned_data or load_fit_data(final_config, inputs.with_shared(shared))
             if resume and config.run.out is not None and isinstance(inputs.data, Dataset):
                 check_table_encoding(dataset, RunDirectory(Path(config.run.out)))
             return resolve_fit_run(final_config, inputs, dataset, user_objects, cores)
 
-        run, folder = set_up(config, comm, resolve, open_folder, step=step)
-        return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
+        directory = RunDirectory(Path(config.run.out or ""))
+        resumed = directory if resume and config.run.out and directory.config.is_file() else None
+        joiner = Joiner(resolve, inputs.named, inputs.list_replaced_options(), resumed, is_returning=step is not None)
+        with closing(joiner):
+            run, folder = set_up(config, comm, joiner, open_folder, step=step)
+            return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
 
 
 def _broadcast_initial_weights(comm: Communicator, module: nn.Module, config: Config) -> None:

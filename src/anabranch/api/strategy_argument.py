@@ -86,12 +86,17 @@ def configure_fit(
             raise UsageError(f"{flag(name)} is set both as an argument and in '{parsed.label}'. Remove one of them.")
     custom = {name: values.pop(name) for name in list(values) if name not in GROUP_OF}
     options = {**options, **values, "custom_options": custom}
-    inputs = replace(inputs, strategy=parsed.user_strategy)
+    named = {"model", "strategy", *values, *(name for name, x in options.items() if _is_set(x))}
+    inputs = replace(inputs, strategy=parsed.user_strategy, named=frozenset(named & GROUP_OF.keys()))
     if not (inputs.strategy is None or isinstance(inputs.strategy, type)):
         inputs = replace(inputs, strategy=_with_optimizer_arguments(inputs, inputs.strategy, options))
     name = DEFAULT_STRATEGY if strategy is DEFAULT_STRATEGY else parsed.name
     described = describe_strategy(name if inputs.strategy is None else inputs.strategy)
     return build_fit_config(inputs, {**options, **described}), inputs
+
+
+def _is_set(value: object) -> bool:
+    return value is not None and not (isinstance(value, str) and value == "auto")
 
 
 def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:

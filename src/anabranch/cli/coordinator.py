@@ -142,6 +142,7 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     if not address.is_loopback:
         notice("Connections are neither authenticated nor encrypted. Use a private network or a VPN, or pass --keys.")
     coordinator = Coordinator(local, port, store)
+    coordinator.reserve()
     monitor = JobMonitor()
     has_warned = False
     with closing(StoreClient(Coordinator(local, port))) as client:
@@ -151,7 +152,8 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
             if client.has_older_sites and not has_warned:
                 has_warned = True
                 notice(f"{OLDER_SITES} Their job is not shown here.")
-            status = monitor.observe(client.job or Job(), client.heartbeats)
+            job = client.job or Job()
+            status = monitor.observe(job, client.heartbeats, definition=client.get_definition(job.definition))
             coordinator.publish_status(status)
             return status
 

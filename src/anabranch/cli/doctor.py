@@ -69,6 +69,10 @@ def main(arguments: Sequence[str]) -> int:
     if options.join is not None:
         return _check_coordinator(options, options.join, console)
     if options.token_file is not None:
+        from anabranch.sites import find_token_address
+
+        if address := find_token_address(token_file=options.token_file):
+            return _check_coordinator(options, address, console)
         raise UsageError("--token-file has no effect without --join. Pass both or neither.")
     if count_torchrun_ranks():
         return _check_ranks(options, console)

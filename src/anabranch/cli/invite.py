@@ -10,6 +10,7 @@ import tyro
 
 from anabranch.errors import StorageError, UsageError
 from anabranch.sites.transport.relay.keys import KeyFolder, check_name
+from anabranch.sites.transport.relay.tokens import is_relay_address, normalize_relay_address, parse_relay_address
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -31,18 +32,21 @@ class Arguments:
     """The directory that `anabranch coordinator --keys` uses. Required."""
     read_only: bool = False
     """Make a token that can only read the status of the job."""
+    address: Annotated[str | None, tyro.conf.arg(metavar="HOST:PORT")] = None
+    """Address at which this site reaches the coordinator. The token then holds it, and the site needs no --join."""
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch invite` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch invite", DESCRIPTION)
     check_name(options.name)
+    address = None if options.address is None else _check_address(options.address)
     keys = find_keys(options.keys)
     if keys.prepare():
         notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
     if any(each.name == options.name for each in keys.list_invitations()):
         notice(f"{options.name} already has a token, which stays valid. `anabranch revoke` ends all tokens of a name.")
-    token = keys.invite(options.name, is_read_only=options.read_only)
+    token = dataclasses.replace(keys.invite(options.name, is_read_only=options.read_only), address=address)
     make_file_private(sys.stdout)
     try:
         sys.stdout.write(f"{token.reveal()}\n")
@@ -50,6 +54,17 @@ def main(arguments: Sequence[str]) -> int:
     except OSError as error:
         raise StorageError(f"Cannot write the token: {error.strerror}. Make room, and run the command again.") from None
     return 0
+
+
+def _check_address(text: str) -> str:
+    """Return the value of --address as https://HOST:PORT, if a site could connect to it."""
+    address = normalize_relay_address(text)
+    host, _ = parse_relay_address(address)
+    if host in ("0.0.0.0", "::"):
+        raise UsageError(f"No site can connect to {host}. Pass the name or IP address of this machine as --address.")
+    if not (is_relay_address(text) or text.rstrip("/").rpartition(":")[2].isdecimal()):
+        raise UsageError(f"--address {text} has no port. Add the coordinator's, as in {text}:29400.")
+    return address
 
 
 def find_keys(folder: str | None) -> KeyFolder:

@@ -10,11 +10,18 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.errors import CommunicationError
+from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites.log.job import Job
 from anabranch.sites.log.pace import describe_batches
-from anabranch.sites.monitoring.monitor import JobMonitor, Status, format_drop, format_title, tabulate_sites
-from anabranch.sites.transport.relay.tokens import Relay, find_relay
+from anabranch.sites.monitoring.monitor import (
+    JobMonitor,
+    Status,
+    format_drop,
+    format_title,
+    list_options,
+    tabulate_sites,
+)
+from anabranch.sites.transport.relay.tokens import Relay, find_relay, find_token_address
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_lines
@@ -33,8 +40,8 @@ _SHOWN_DROPS = 5
 class Arguments:
     """Options of `anabranch status`."""
 
-    address: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="ADDRESS")]
-    """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys."""
+    address: Annotated[str | None, tyro.conf.Positional, tyro.conf.arg(metavar="ADDRESS")] = None
+    """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys. Default: the token's."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """File with a token from `anabranch invite`, for an https:// address. Default: the variable ANABRANCH_TOKEN."""
     json: bool = False
@@ -44,8 +51,11 @@ class Arguments:
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch status` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch status", DESCRIPTION)
-    relay = find_relay(options.address, token_file=options.token_file)
-    status = _fetch_from_relay(relay) if relay else _fetch_from_store(options.address)
+    address = options.address or find_token_address(token_file=options.token_file)
+    if address is None:
+        raise UsageError("`anabranch status` needs ADDRESS, or a token that has one. Run `anabranch status -h`.")
+    relay = find_relay(address, token_file=options.token_file)
+    status = _fetch_from_relay(relay) if relay else _fetch_from_store(address)
     print_lines(json.dumps(status, indent=2).splitlines() if options.json else format_status(status))
     return 0
 
@@ -70,7 +80,8 @@ def _fetch_from_store(address: str) -> Status:
     with closing(StoreClient(coordinator)) as client:
         monitor.follow(client.wait(None, _SECONDS) or Job())
         time.sleep(_OBSERVED_SECONDS)
-        return monitor.observe(client.job or Job(), client.heartbeats)
+        job = client.job or Job()
+        return monitor.observe(job, client.heartbeats, definition=client.get_definition(job.definition))
 
 
 def format_status(status: Status) -> Iterator[str]:
@@ -86,6 +97,9 @@ def format_status(status: Status) -> Iterator[str]:
         yield ""
         yield "round" + "".join(f"{losses[index]['round']:>12,}" for index in indices)
         yield "loss " + "".join(f"{losses[index]['loss']:>12.4g}" for index in indices)
+    if options := list_options(status):
+        yield ""
+        yield from wrap_lines(escape_unprintable(f"Options: {' '.join(options)}"), COLUMNS)
     if status["drops"]:
         yield ""
     for drop in status["drops"][-_SHOWN_DROPS:]:

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from anabranch.experiments.output import write_html_report
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
 from anabranch.strategies.registry.catalogue import find
-from anabranch.training.config.arguments import TrainArguments, as_config, parse
+from anabranch.training.config.arguments import TrainArguments, as_config, list_named_options, parse
 from anabranch.training.launch import (
     check_restarts,
     find_run_to_resume,
@@ -47,7 +48,12 @@ and that over --preset. Afterwards, run `anabranch evaluate RUN` or `anabranch p
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
-    if folder_to_resume := find_run_to_resume(options):
+    folder_to_resume = find_run_to_resume(options)
+    if folder_to_resume and RunDirectory(Path(folder_to_resume)).is_unadmitted_site():
+        # It may have been refused for its options, or the job may since have been defined by another site.
+        options = replace(options, overwrite=True)
+        folder_to_resume = None
+    if folder_to_resume:
         arguments = [*(word for word in arguments if word != "--overwrite"), f"--resume={folder_to_resume}"]
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     config = as_config(options)
@@ -76,6 +82,8 @@ def main(arguments: Sequence[str]) -> int:
     if config.parallel.world == "mpi":
         reject_torchrun(shlex.join(["anabranch", "train", *arguments]))
     is_backend_set, config = config.parallel.world != "auto", resolve_backend(config)
+    if options.wait_for_job and config.parallel.join is None:
+        raise UsageError("--wait-for-job has no effect without --join. Pass both or neither.")
     if not is_backend_set and config.parallel.world not in PROCESS_BACKENDS:
         warn_of_unused_processes()
     rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
@@ -99,6 +107,8 @@ def main(arguments: Sequence[str]) -> int:
             test_each_epoch=are_reports_enabled(),
             agree=broadcast_plan if auto_parallel else None,
             step=step,
+            named=list_named_options(arguments, options),
+            waits_for_job=options.wait_for_job,
         )
     return 0
 

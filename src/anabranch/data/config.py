@@ -8,10 +8,9 @@ import torch
 
 from anabranch.data.formats.content import Header, Schema
 from anabranch.data.labels import Problem
+from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
-
-LogTarget = Literal["auto", "yes", "no"]
-"""Whether a regression is trained on the logarithm of its target."""
+from anabranch.data.targets import LogTarget as LogTarget
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,6 +93,8 @@ class DataConfig:
         behavior: Settings of the release under which the run started.
         classes: Number of classes. Default: inferred from the labels.
         class_names: Classes of a trained model, by which the labels are numbered.
+        declared_classes: All classes, in their order, if the user or a job lists them. The data may lack some.
+        shared: Preparation of a job across sites, which is applied instead of being fitted; see `adoption`.
         problem: Whether the labels are classes or regression targets; see `labels.is_regression`.
         regression: Whether the user's loss takes arbitrary targets, which then keep their values and shape.
         own_module: Whether the data are for a user's module, which gets features and class indices unchanged.
@@ -117,6 +118,8 @@ class DataConfig:
 
     classes: int | None = None
     class_names: Sequence[str] | None = None
+    declared_classes: tuple[str, ...] = ()
+    shared: Preparation | None = None
     problem: Problem | None = "classification"
     regression: bool = False
     own_module: bool = False

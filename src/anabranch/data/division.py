@@ -8,6 +8,7 @@ from typing import get_args
 import torch
 from torch import Tensor
 
+from anabranch.data.adoption import check_width, renumber_classes, warn_of_other_units
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
 from anabranch.data.examples import Examples, IdType, join_features
@@ -18,6 +19,7 @@ from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
+from anabranch.data.tables.columns import encoded_width, is_typed
 from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
@@ -156,8 +158,39 @@ def assemble(
     `parts` holds the raw training and test examples.
     """
     division = _split_parts(name, parts, config)
-    if config.classes is None and not config.regression:
+    if config.classes is None and not (config.regression or config.declared_classes):
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
+    if config.shared:
+        division, scaling = _apply_preparation(division, parts, config, config.shared)
+    else:
+        division, scaling = _fit_preparation(division, parts, config, pool, find_ids)
+    held_out = division.test if division.validation is None else division.validation
+    assert held_out is not None  # for the type checker: a test fraction was given
+    train, test = scaling.apply(division.train, config.dtype), scaling.apply(held_out, config.dtype)
+    preparation = Preparation(
+        scaling,
+        class_names=division.class_names,
+        says=_summarize(division, held_out, scaling),
+        notes=tuple(map(spell_options, division.notes)),
+        columns=division.columns,
+        kind=division.kind,
+        label_column=division.label_column,
+        encoding=division.encoding,
+        targets=division.targets,
+        shape=division.shape if scaling.ids else None,
+        table=division.table,
+        is_shared=config.shared is not None,
+    )
+    unlabeled = division.unlabeled and scaling.apply(division.unlabeled, config.dtype)
+    return Dataset(
+        name, train, test, division.classes, division.image_shape, preparation, division.shape, unlabeled=unlabeled
+    )
+
+
+def _fit_preparation(
+    division: DataSplits, parts: RawSplits, config: DataConfig, pool: Pool | None, find_ids: FindIds | None
+) -> tuple[DataSplits, Scaling]:
+    """Return the splits with an encoding that is fitted to them, and the scaling that remains to be applied."""
     typed = _is_typed_table(parts)
     if not typed:
         division = _encode_untyped(division, parts, config)
@@ -176,26 +209,41 @@ def assemble(
         scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if config.binarise:
         scaling = replace(scaling, binary=config.binarise, says=f"{scaling.says}, then binarized ({config.binarise})")
-    held_out = division.test if division.validation is None else division.validation
-    assert held_out is not None  # for the type checker: a test fraction was given
-    train, test = scaling.apply(division.train, config.dtype), scaling.apply(held_out, config.dtype)
-    preparation = Preparation(
-        scaling,
-        class_names=division.class_names,
-        says=_summarize(division, held_out, scaling),
-        notes=tuple(map(spell_options, division.notes)),
-        columns=division.columns,
-        kind=division.kind,
-        label_column=division.label_column,
-        encoding=division.encoding,
-        targets=division.targets,
-        shape=division.shape if ids else None,
-        table=division.table,
-    )
-    unlabeled = division.unlabeled and scaling.apply(division.unlabeled, config.dtype)
-    return Dataset(
-        name, train, test, division.classes, division.image_shape, preparation, division.shape, unlabeled=unlabeled
-    )
+    return division, scaling
+
+
+def _apply_preparation(
+    division: DataSplits, parts: RawSplits, config: DataConfig, shared: Preparation
+) -> tuple[DataSplits, Scaling]:
+    """Like `_fit_preparation`, but with the encoding and the scaling of the `shared` preparation."""
+    name = division.name
+    raw = division.train
+    if config.schema.weights and raw.weights is None:
+        raise UsageError(f"{name} has no column '{config.schema.weights}'. Name another in {flag('sample_weight')}.")
+    if shared.encoding:
+        check_width(raw.width, len(shared.encoding), name)
+        is_coded = is_typed(shared.encoding) and _is_large(len(raw), shared.encoding) and not shared.scaling.binary
+        dtype = config.dtype if is_typed(shared.encoding) else torch.float64
+        division = _apply_encoding(division, parts, shared.encoding, None if is_coded else dtype)
+    elif parts.categories is not None:
+        raise DataError(f"{name} has categories or missing values, but the job's data have only numbers. Convert them.")
+    for factors in (shared.scaling.scale, shared.scaling.shift):
+        if factors.dim():
+            check_width(division.train.width, len(factors), name)
+    warn_of_other_units(raw, shared, name)
+    if shared.targets and parts.is_regression:
+        division = division.with_targets(shared.targets)
+    if shared.scaling.ids:
+        division = replace(division, image_shape=None)
+    if shared.table:  # The reader has matched the columns, which may be spelled differently here.
+        division = replace(division, columns=shared.columns)
+    return division, shared.scaling
+
+
+def _is_large(rows: int, encoding: Encoding) -> bool:
+    """Return whether a table should keep its categories as codes."""
+    width = encoded_width(encoding)
+    return rows * width > _MAX_DENSE_VALUES and width > 4 * len(encoding)
 
 
 def _is_typed_table(parts: RawSplits) -> bool:
@@ -313,6 +361,10 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
             f"{flag('log_target', 'yes')} needs regression targets, but {name} is not loaded for a regression. Remove "
             f"the option, or use {flag('problem', 'regression')}."
         )
+    if config.declared_classes:
+        renumber = partial(renumber_classes, own=parts.class_names, config=config, name=name)
+        parts = replace(parts, train=renumber(parts.train), test=parts.test and renumber(parts.test))
+        parts = replace(parts, class_names=config.declared_classes)
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
     train, test, validation, unlabeled = parts.train, parts.test, None, None
@@ -399,8 +451,7 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
             "A few rows make up most of the target's total, so its mean cannot be estimated. Predictions are medians, "
             f"and add up to less than the true total. To predict means all the same, use {flag('log_target', 'no')}."
         )
-    is_large = len(raw) * train.width > _MAX_DENSE_VALUES and train.width > 4 * len(encoding)
-    keep_codes = options.checked and is_supervised and is_large and not config.binarise
+    keep_codes = options.checked and is_supervised and _is_large(len(raw), encoding) and not config.binarise
     division = _apply_encoding(
         _report_encoding(division, encoding), parts, encoding, None if keep_codes else config.dtype
     )

@@ -182,6 +182,13 @@ def to_class_indices(values: Array, names: Sequence[str], data_name: str) -> Ten
     return torch.from_numpy(np.array([known[text] for text in texts], np.int64)[inverse])
 
 
+def find_class_indices(labels: Sequence[str], names: Sequence[str]) -> dict[str, int]:
+    """Return the index in `names` of each of the `labels` that is the same text or number. Nothing is guessed."""
+    indices = {normalize("NFC", name): index for index, name in enumerate(names)}  # macOS decomposes names of folders.
+    exact = {label: indices[key] for label in labels if (key := normalize("NFC", label)) in indices}
+    return exact | _match_equal_numbers([label for label in labels if label not in exact], names)
+
+
 def _match_equal_numbers(unknown: Sequence[str], names: Sequence[str]) -> dict[str, int]:
     """Return the class index of each label that is another spelling of one class's number, such as 501 for "00501"."""
     numbers = [_to_number(name.replace(",", ".")) for name in names] if unknown else []

@@ -10,6 +10,7 @@ Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids
 Format 8 adds a column's `notation`, the day of the month, and the correction of a logarithmic target.
 Format 9 adds the fingerprint of the unlabeled rows on which a DBN is pretrained.
 Format 10 adds the mark of a column whose two values become 0 and 1.
+Format 11 adds the mark of a preparation that the sites of a job share, which is not fitted again on a resume.
 """
 
 import json
@@ -29,7 +30,8 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT = 10
+FORMAT = 11
+_TWO_VALUES_FORMAT = 10
 _UNLABELED_FORMAT = 9
 _PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, _TEXT_FORMAT, _TOKEN_FORMAT, _NOTATION_FORMAT = range(2, 9)
 
@@ -77,6 +79,7 @@ class Preparation:
         table: Types and writing conventions of the columns, if the data are a table with column types.
         text: Reading of a language model's text. None for other data, and for a file that is used as it is.
         file_roles: Lines that say which files of a folder are trained on and held out. They are not stored.
+        is_shared: Whether it is that of a job across sites, and may have been fitted to another site's rows.
     """
 
     scaling: Scaling
@@ -92,6 +95,7 @@ class Preparation:
     table: TableSchema | None = None
     text: TextReading | None = None
     file_roles: tuple[str, ...] = ()
+    is_shared: bool = False
 
     @property
     def description(self) -> str:
@@ -152,6 +156,7 @@ class Preparation:
         optional |= {"shape": list(self.shape)} if self.shape else {}
         optional |= {"table": self.table.as_json()} if self.table else {}
         optional |= {"text": self.text.as_json()} if self.text else {}
+        optional |= {"shared": True} if self.is_shared else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -176,7 +181,8 @@ class Preparation:
         scaling, shape = Scaling.from_json(content["scaling"]), tuple(content.get("shape", ())) or None
         table = TableSchema.from_json(content["table"]) if "table" in content else None
         text = TextReading.from_json(content["text"]) if content.get("text") else None
-        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
+        fitted = cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
+        return replace(fitted, is_shared=bool(content.get("shared")))
 
 
 def _list_scale(number: NumberScale) -> list[Any]:
@@ -215,6 +221,11 @@ class DataRecord:
         """Fingerprint that identifies the dataset."""
         return self.sketch
 
+    @property
+    def shared_preparation(self) -> Preparation | None:
+        """The preparation if it is that of a job across sites, and otherwise None."""
+        return self.preparation if self.preparation and self.preparation.is_shared else None
+
     def as_json(self) -> str:
         """Serialize the dataset's fingerprint and preprocessing as the JSON text of `data.json`."""
         sketch = self.sketch.as_dict()
@@ -226,9 +237,11 @@ class DataRecord:
     @property
     def _format(self) -> int:
         """The oldest `data.json` format version that can represent this dataset's preprocessing."""
+        if self.shared_preparation:
+            return FORMAT
         encoding = self.preparation.encoding if self.preparation else ()
         if any(column.number and column.number.two_values for column in encoding):
-            return FORMAT
+            return _TWO_VALUES_FORMAT
         if self.sketch.unlabeled:
             return _UNLABELED_FORMAT
         if (preparation := self.preparation) is None:

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
+from anabranch.data.adoption import read_like
 from anabranch.data.config import DataConfig, LogTarget
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
@@ -65,7 +66,7 @@ def load(
     seed: int = 0,
     test_fraction: float = 0.2,
     scale: Scale = "auto",
-    classes: int | None = None,
+    classes: int | Sequence[str] | None = None,
     validation_fraction: float = 0.0,
     regression: bool = False,
     labels: str | None = None,
@@ -87,6 +88,7 @@ def load(
     log_target: LogTarget = "auto",
     generative: bool = False,
     mixed_units: bool = False,
+    shared: Preparation | None = None,
 ) -> Dataset:
     """Load a named dataset, a data file or a directory of images, and split and scale it for training.
 
@@ -96,7 +98,7 @@ def load(
         seed: Seed of the random splits.
         test_fraction: Fraction of the examples held out for testing if the source has no test set.
         scale: Feature scaling: "auto", "none", "minmax", "standard" or "robust". See `anabranch.data.fit`.
-        classes: Number of classes. Default: inferred from the labels.
+        classes: Number of classes, or their names. Default: inferred from the labels.
         validation_fraction: Fraction of the training examples to hold out for tuning hyperparameters. They are
             returned as `test`, and the real test set is not used.
         regression: Whether the labels are targets for a custom loss, which keep their values and shape. One
@@ -124,6 +126,7 @@ def load(
             skewed.
         generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
+        shared: The preparation of other data, which is applied instead of being fitted to these.
 
     Raises:
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
@@ -180,7 +183,7 @@ def load_unscaled(
     *,
     seed: int = 0,
     test_fraction: float | None = None,
-    classes: int | None = None,
+    classes: int | Sequence[str] | None = None,
     validation_fraction: float = 0.0,
     labels: str | None = None,
     header: Header | None = None,
@@ -212,10 +215,12 @@ def load_unscaled(
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
         DataError: The data are corrupt or inconsistent, or a label is not in `names`.
     """
+    shared = known if known and known.is_shared and names is None and not columns else None  # the run's own data
     config = build_config(locals())
-    encoding = known.encoding if known else () if columns else None
-    schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
-    config = replace(config, schema=replace(schema, table=known.table if known else None), class_names=names)
+    if shared is None:
+        encoding = known.encoding if known else () if columns else None
+        schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
+        config = replace(config, schema=replace(schema, table=known.table if known else None), class_names=names)
     with report_out_of_memory(name_or_path):
         return split_and_encode(name_or_path, read(name_or_path, config, test), config, known)
 
@@ -240,13 +245,19 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
         problem="regression" if arguments.get("regression") else arguments["problem"],
         keep_unlabeled=behavior.unlabeled_pretraining and arguments["generative"] and arguments.get("pool") is None,
     )
+    if isinstance(classes := options.get("classes"), Sequence):
+        if isinstance(classes, str) or len(set(classes)) < max(2, len(classes)):
+            raise UsageError(f"{flag('classes')} needs a number, or two or more different names, but got {classes}.")
+        options |= {"classes": None, "declared_classes": tuple(map(str, classes))}
     config = DataConfig(**options, schema=schema, behavior=behavior)
     if not config.behavior.typed_columns and (names := _name_typed_options(config)):
         raise UsageError(
             f"{flag(names[0])} needs column types, which {flag('rules', arguments['rules'])} does not have. Remove one "
             "of the two options, or start a new run."
         )
-    return config
+    if config.shared:
+        config = read_like(config, config.shared)
+    return replace(config, schema=replace(config.schema, may_lack_classes=bool(config.declared_classes)))
 
 
 def _name_typed_options(config: DataConfig) -> list[str]:

@@ -2,15 +2,17 @@
 
 import math
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from anabranch.data.config import LogTarget
 from anabranch.data.examples import Examples
 from anabranch.data.scaling import Scaling, affine, fit
 from anabranch.errors import DataError, flag
+
+LogTarget = Literal["auto", "yes", "no"]
+"""Whether a regression is trained on the logarithm of its target."""
 
 _LOWER_MARGIN = 1000.0  # The logarithm applies down to the smallest training target divided by this.
 _MIN_SKEWNESS = 1.0

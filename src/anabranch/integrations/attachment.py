@@ -393,9 +393,9 @@ class Attachment:
 def names_sites(options: Mapping[str, Any]) -> bool:
     """Return whether the keyword arguments `options` for `spread` ask for fault-tolerant training.
 
-    They do if they set `store`, `join` or `survive`.
+    They do if they set `store`, `join`, `token` or `survive`.
     """
-    return options.get("store") is not None or options.get("join") is not None or bool(options.get("survive"))
+    return any(options.get(name) is not None for name in ("store", "join", "token")) or bool(options.get("survive"))
 
 
 def _find_site_group(

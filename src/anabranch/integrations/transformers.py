@@ -104,7 +104,7 @@ class SpreadCallback(TrainerCallback):
         loader = objects["train_dataloader"]
         scaler = trainer.accelerator.scaler
         settings = self._settings
-        if any(settings.options.get(name) is not None for name in ("store", "join")):
+        if any(settings.options.get(name) is not None for name in ("store", "join", "token")):
             batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
             settings = replace(settings, options={"examples_per_step": batch, **settings.options})
         attachment = Attachment(

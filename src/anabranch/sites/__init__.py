@@ -3,6 +3,7 @@
 A site is a group of processes that trains one copy of the model. Training code uses `Membership` in `member.py`, and
 imports only the names below. docs/reference/protocol.md describes the protocol, and says where each part lives.
 
+    definition.py what the job trains and how, which every site adopts
     log/          the events and the heartbeats, and the state of the job that follows from them
     protocol/     one process's decisions in admission, rounds, state transfer and eviction
     transport/    the direct path and the relay
@@ -16,22 +17,43 @@ from typing import TYPE_CHECKING
 from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
+    from anabranch.sites.definition import (
+        LOCAL,
+        MAX_DEFINITION_BYTES,
+        JobDefinition,
+        Property,
+        Scalar,
+        compare_properties,
+        format_difference,
+        hash_text,
+        make_definition_error,
+        shorten,
+    )
     from anabranch.sites.log.job import CLOSING, ENDING, HASH_BITS, REGULAR, Position, make_token
+    from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import StepClock, describe_balance
     from anabranch.sites.log.verdicts import Arrival
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
     from anabranch.sites.protocol.layout import Layout
+    from anabranch.sites.protocol.lobby import DefinedJob, Lobby
     from anabranch.sites.protocol.mesh import Mesh, Route
     from anabranch.sites.protocol.rounds import Proposal, RoundFunction
     from anabranch.sites.protocol.transfer import Mean, Replay, State
-    from anabranch.sites.settings import SiteSettings, check_fixed_options, check_site_options, find_coordinator
+    from anabranch.sites.settings import (
+        SiteSettings,
+        check_fixed_options,
+        check_site_options,
+        explain_differences,
+        find_coordinator,
+    )
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.tokens import (
         Relay,
         check_no_token,
         find_relay,
+        find_token_address,
         is_relay_address,
         parse_relay_address,
     )
@@ -40,16 +62,23 @@ __all__ = [
     "CLOSING",
     "ENDING",
     "HASH_BITS",
+    "LOCAL",
+    "MAX_DEFINITION_BYTES",
     "REGULAR",
+    "UNKNOWN_MODEL",
     "Arrival",
     "Coordinator",
+    "DefinedJob",
     "Hooks",
+    "JobDefinition",
     "Layout",
+    "Lobby",
     "Mean",
     "Membership",
     "Mesh",
     "Position",
     "ProgressMeter",
+    "Property",
     "Proposal",
     "Record",
     "Rejoined",
@@ -58,6 +87,7 @@ __all__ = [
     "Round",
     "RoundFunction",
     "Route",
+    "Scalar",
     "SiteProcesses",
     "SiteSettings",
     "State",
@@ -65,29 +95,41 @@ __all__ = [
     "check_fixed_options",
     "check_no_token",
     "check_site_options",
+    "compare_properties",
     "describe_balance",
+    "explain_differences",
     "find_coordinator",
     "find_relay",
+    "find_token_address",
+    "format_difference",
+    "hash_text",
     "is_relay_address",
+    "make_definition_error",
     "make_token",
     "parse_relay_address",
+    "shorten",
 ]
 
 export_lazily(
     __name__,
     {
+        "sites.definition": "LOCAL MAX_DEFINITION_BYTES JobDefinition Property Scalar compare_properties "
+        "format_difference hash_text make_definition_error shorten",
         "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Position make_token",
+        "sites.log.origins": "UNKNOWN_MODEL",
         "sites.log.pace": "StepClock describe_balance",
         "sites.log.verdicts": "Arrival",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",
         "sites.protocol.layout": "Layout",
+        "sites.protocol.lobby": "DefinedJob Lobby",
         "sites.protocol.mesh": "Mesh Route",
         "sites.protocol.rounds": "Proposal RoundFunction",
         "sites.protocol.transfer": "Mean Replay State",
-        "sites.settings": "SiteSettings check_fixed_options check_site_options find_coordinator",
+        "sites.settings": "SiteSettings check_fixed_options check_site_options explain_differences find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
-        "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address parse_relay_address",
+        "sites.transport.relay.tokens": "Relay check_no_token find_relay find_token_address is_relay_address "
+        "parse_relay_address",
     },
 )

@@ -20,9 +20,11 @@ from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_secon
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
+from anabranch.errors import UsageError
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
-from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Position, get_name
+from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
+from anabranch.sites.log.origins import Weights, describe_unrelated, judge
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.processes import SiteProcesses
@@ -180,6 +182,11 @@ class Membership:
         return self.protocol.position
 
     @property
+    def base(self) -> str:
+        """The hash of the trained model from which the site's state began, or "" if it began from random weights."""
+        return self.protocol.admission.weights.origin.base
+
+    @property
     def link_usage(self) -> LinkUsage:
         """The bytes that this process has sent in its rounds, and the seconds that this took."""
         return self.protocol.links.meter.read()
@@ -193,7 +200,9 @@ class Membership:
         """Leave the training job and close this process's connections, without waiting for any other process."""
         self.protocol.close()
 
-    def attach_state(self, position: Position, layout: Layout | None, max_bytes: int, hooks: Hooks) -> None:
+    def attach_state(
+        self, position: Position, layout: Layout | None, max_bytes: int, hooks: Hooks, base: str | None = None
+    ) -> None:
         """Describe the training state that the site now holds. Call it again whenever that has been replaced.
 
         Args:
@@ -201,19 +210,27 @@ class Membership:
             layout: The part of the flat weights that this process holds, or None if it can meet only equal sites.
             max_bytes: The size of the largest state that this process accepts from another site.
             hooks: The functions that save the state while the site waits.
+            base: A hash of the trained model from which the state began, or "" for none. Default: as before.
         """
         self._hooks = hooks
         self.protocol.links.layout = layout
         self.protocol.transfer.max_bytes = max_bytes
-        self.protocol.admission.restore(position)
+        self.protocol.admission.restore(position, base)
 
-    def offer_state(self, saved_round: int) -> bool:
-        """Return whether to load a state that was saved after that round, which is not so if the job is beyond it."""
+    def offer_state(self, saved: Position) -> bool:
+        """Return whether to load the state with the identifier `saved`, which is not so if the job is beyond it.
+
+        Raise a `UsageError` if it is a trained state of another job, and may not replace the one that the site holds.
+        """
+        held = self.protocol.admission.weights
+        offered = Weights(saved, Origin(is_resumed=True))
+        if judge(offered, held) == "refuse":
+            raise UsageError(f"The site {self.name} cannot load this state: {describe_unrelated(offered, held)}.")
         self._is_provisional = False
         # The others may stop waiting for a newer state from this site. If it brings one, `attach_state` tells them.
-        if saved_round <= self.position.round:
+        if saved.round <= self.position.round:
             self.protocol.client.update_status(is_trained=True, is_provisional=False)
-        return saved_round >= self.position.round
+        return saved.round >= self.position.round
 
     def report_step(self, step: int, seconds: float | None = None) -> None:
         """Tell the other sites that this one has taken that many steps, of which the last has taken some `seconds`."""

@@ -1,21 +1,26 @@
 """The settings with which a process takes part in a job across sites, and how they differ from a job's."""
 
-import hashlib
 import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.sites.definition import JobDefinition, Property, Scalar, format_difference, hash_text, shorten
 from anabranch.sites.log.job import SITE_NAME, get_size, is_sharded
 from anabranch.sites.system import System
 from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.store_client import Coordinator
 from anabranch.sites.transport.relay.tokens import Relay, find_relay, is_relay_address
+from anabranch.utils.formatting import format_count
 
 _MAX_PUBLISHED = 5000  # A model has a setting for each parameter, and a `TCPStore` refuses a value above 8 MiB.
-_MAX_DESCRIBED = 3
+_MAX_ALIKE = 3  # Another model differs in hundreds of parameters, and a message names so many of them.
+_PER_PARAMETER = ("the parameter ", "the frozen parameter ")
+_MIN_SITES = "min_sites"
+_MIN_SITES_REMEDY = "To change that number, stop all sites, and resume them with the new one"
 _SIZE = "the number of processes per site"
 _SIZE_REMEDY = (
     "Sites can differ in size only if each shards all parameters by rows, as fully_shard does, or none. Under tensor "
@@ -81,9 +86,14 @@ class SiteSettings:
         needs_equal_sites: Whether all sites must have as many processes as this one, and hold the model alike.
         initial_sites: IDs of the sites that were started together with this one and hold the same state, including it.
         address: IP address at which the other sites reach this process. Default: the one that routes to the store.
-        remedies: A sentence of advice for those shared settings that equal options do not make equal, by name.
+        remedies: A sentence of advice for those shared settings that equal options do not make equal, by the start
+            of their name.
         system: The clock and the threads.
         network: The sockets and the Gloo groups.
+        options: The job's options, as in `JobDefinition`.
+        properties: What gives the weights their meaning, as in `JobDefinition`.
+        preparation: The preparation of the data, as in `JobDefinition`.
+        may_start: Whether the site may start a job from its untrained weights.
     """
 
     coordinator: Coordinator | Relay
@@ -99,6 +109,10 @@ class SiteSettings:
     remedies: Mapping[str, str] = field(default_factory=dict)
     system: System = field(default_factory=System)
     network: Network = field(default_factory=Network)
+    options: Mapping[str, Scalar] = field(default_factory=dict)
+    properties: Mapping[str, Property] = field(default_factory=dict)
+    preparation: Mapping[str, Any] | None = None
+    may_start: bool = True
 
     @property
     def site_size(self) -> int:
@@ -111,38 +125,47 @@ class SiteSettings:
         return self.min_replicas if self.is_fixed else sys.maxsize
 
     @cached_property
-    def published(self) -> str:
-        """The shared settings as JSON text, from which another site can tell how its own differ."""
+    def definition(self) -> JobDefinition:
+        """The definition of the job, if this site starts it."""
         size = f"{self.site_size}{' (sharded)' if is_sharded(self.site) else ''}" if self.needs_equal_sites else "free"
         entries = [(_SIZE, size), *self.shared_settings.items()]
         if len(entries) > _MAX_PUBLISHED:
-            rest = _hash_text(json.dumps(entries[_MAX_PUBLISHED:]))
+            rest = hash_text(json.dumps(entries[_MAX_PUBLISHED:]))
             entries = [*entries[:_MAX_PUBLISHED], ("the hash of the remaining settings and parameters", rest)]
-        return json.dumps(dict(entries))
+        settings = {shorten(name): shorten(value) for name, value in entries}
+        options = {**self.options, "min_replicas": self.min_replicas}
+        return JobDefinition(options, settings, self.properties, self.preparation)
+
+    @property
+    def published(self) -> str:
+        """The text of the definition."""
+        return self.definition.text
 
     @cached_property
     def digest(self) -> str:
         """The hash of the shared settings."""
-        return _hash_text(self.published)
+        return hash_text(json.dumps(self.definition.settings))
 
-    def describe_difference(self, published: str) -> str:
-        """Return how the shared settings differ from those that a job has `published`, and what to do about it."""
-        own_settings = json.loads(self.published)
-        try:
-            other = dict(json.loads(published))
-        except (ValueError, TypeError, RecursionError):
-            return "the job's settings cannot be read. Use the same version of Anabranch"
-        names = [name for name in other | own_settings if other.get(name) != own_settings.get(name)]
-        parts = [
-            f"{name} is {own_settings.get(name, 'unset')} here, but {other.get(name, 'unset')} in the job"
-            for name in names
-        ]
-        more = f" ({len(parts) - _MAX_DESCRIBED} more differences)" if len(parts) > _MAX_DESCRIBED else ""
-        general = "Give all sites the same model, strategy and options"
-        special = {_SIZE: _SIZE_REMEDY, **self.remedies}
-        remedies = dict.fromkeys(special.get(name, general) for name in names[:_MAX_DESCRIBED])
-        return ". ".join(["; ".join(parts[:_MAX_DESCRIBED]) + more, *remedies])
+    def describe_difference(self, published: str, *, is_running: bool = True) -> str:
+        """Return how this site differs from the definition that a job has `published` and what to do, or "" if it fits.
+
+        Only a job that `is_running` insists on its least number of sites.
+        """
+        job = JobDefinition.parse(published)
+        differences = self.definition.list_differences(job)
+        if not differences and list(job.settings) != list(self.definition.settings):
+            differences["order"] = "the parameters have another order here than in the job"
+        if is_running and job.min_sites != self.min_replicas:
+            differences[_MIN_SITES] = format_difference(_MIN_SITES, self.min_replicas, job.min_sites)
+        return explain_differences(differences, {_SIZE: _SIZE_REMEDY, _MIN_SITES: _MIN_SITES_REMEDY, **self.remedies})
 
 
-def _hash_text(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+def explain_differences(differences: Mapping[str, str], remedies: Mapping[str, str]) -> str:
+    """Return the phrases in `differences`, and then the `remedies` whose keys begin their names."""
+    omitted = set([name for name in differences if name.startswith(_PER_PARAMETER)][_MAX_ALIKE:])
+    phrases = [phrase for name, phrase in differences.items() if name not in omitted]
+    if omitted:
+        phrases.append(f"the parameters have {format_count(len(omitted), 'more difference')}")
+    general = "Give all sites the same model, strategy and options"
+    advice = [next((x for start, x in remedies.items() if name.startswith(start)), general) for name in differences]
+    return ". ".join(["; ".join(phrases), *dict.fromkeys(advice)])

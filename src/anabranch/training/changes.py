@@ -39,6 +39,9 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import log_wrapped
 from anabranch.utils.tensor_pieces import TensorFile
 
+SHARED_PLAN = ("max_steps", "epochs", "learning_rate")
+"""The part of the plan that all sites of a job have in common."""
+
 _JUMP = 0.02  # of the peak rate
 _CHANGE_GENERATIONS = 1
 _RETURN_GENERATIONS = 2  # A return to a checkpoint beats a site that has made the same change without it.
@@ -113,6 +116,13 @@ def change_plan(folder: RunDirectory, run: ResolvedRun, step: int | None) -> Non
         _Change(folder, run, stored, target, later, is_return=step is not None).apply(
             changes, Plan.from_config(stored), plan
         )
+
+
+def read_position(checkpoint: Path) -> Position | None:
+    """Return the identifier of a site's state in `checkpoint`, or None if it has none or cannot be read."""
+    with suppress(CheckpointError, OSError, KeyError):
+        return Position(*TensorFile(checkpoint / get_rank_file(0)).read(MEMBERSHIP, 0, len(Position._fields)).tolist())
+    return None
 
 
 def _find_first_plan(checkpoints: list[Path], stored: Config) -> Plan:
@@ -225,6 +235,7 @@ class _Change:
         parallel = self.run.config.parallel
         workers = (parse_site_part(parallel.site or "") or (0, parallel.workers))[1]
         per_epoch = sharding.steps_per_epoch(self.run.dataset.examples, workers, plan.make_stage(0).batch)
+        per_epoch = self.run.config.training.epoch_steps or per_epoch
         return min(steps for steps in (plan.max_steps, plan.epochs and plan.epochs * per_epoch) if steps)
 
     def _choose_generation(self, changes: list[dict[str, Any]]) -> int | None:
@@ -232,10 +243,9 @@ class _Change:
         if not self.later or self.run.config.parallel.join is None:
             return None
         known = [change["generation"] or 0 for change in changes]
-        if newest := _find_newest_intact(self.later):
-            with suppress(CheckpointError, OSError, KeyError):  # It may be damaged, which is why the run goes back.
-                position = TensorFile(newest / get_rank_file(0)).read(MEMBERSHIP, 0, len(Position._fields))
-                known.append(Position(*position.tolist()).generation)
+        # It may be damaged, which is why the run goes back.
+        if (newest := _find_newest_intact(self.later)) and (position := read_position(newest)):
+            known.append(position.generation)
         return max(known, default=0) + _RETURN_GENERATIONS
 
     def _report_jump(self, before: Plan, plan: Plan, step: int) -> None:
@@ -307,7 +317,7 @@ def adapt_checkpoint(checkpoint: Checkpoint, config: Config, shard: Shard) -> Ta
     if MEMBERSHIP in state.tensors:
         position = Position(*state.tensors[MEMBERSHIP].flatten().tolist())
         # A site's own batches are no reason to prefer its state to a later one.
-        is_shared = bool(before.list_differences(plan).keys() & {"max_steps", "epochs", "learning_rate"})
+        is_shared = bool(before.list_differences(plan).keys() & set(SHARED_PLAN))
         generation = max(checkpoint.generation, position.generation + (_CHANGE_GENERATIONS if is_shared else 0))
         tensor = state.tensors[MEMBERSHIP].new_tensor(position.with_generation(generation)).view(1, 1, -1)
         state = replace(state, tensors={**state.tensors, MEMBERSHIP: tensor})

@@ -361,6 +361,15 @@ class RunJournal(NullJournal):
         self._is_periodic |= is_kept  # It can be written in the background.
         return is_kept
 
+    @property
+    def restored_job(self) -> dict[str, Any] | None:
+        """What the checkpoint from which the run resumes says of its job across sites, or None for a new run."""
+        return self._checkpoints.restored.job if self._checkpoints.restored else None
+
+    def store_job(self, describe: Callable[[], dict[str, Any]]) -> None:
+        """Have each checkpoint store what `describe` then returns about the run's job across sites."""
+        self._checkpoints.describe_job = describe
+
     def adapt_restored(self, task: str, adapt: Callable[[Checkpoint], TaskState]) -> None:
         """Replace the state from which `task` resumes, if any, with what `adapt` makes of its checkpoint."""
         if (checkpoint := self._checkpoints.restored) and self._running.get("task") == task:

@@ -2,23 +2,26 @@
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESS_BACKENDS, load_backend
+from anabranch.data import Preparation
 from anabranch.errors import AnabranchError, DivergedError, Interrupted, PeerLost, RunLost, UsageError
 from anabranch.strategies.parameter_server.membership import run_on_first_survivor
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.progress import Display, StandbyDisplay, make_display
 from anabranch.training.checkpoint.format import list_steps
 from anabranch.training.config.arguments import TrainArguments
+from anabranch.training.config.kinds import find_given_options
 from anabranch.training.config.schema import Config
 from anabranch.training.inputs.data import check_data_unchanged, load_data
 from anabranch.training.inputs.vocabulary import fit_vocabulary
+from anabranch.training.joining.joiner import Joiner
 from anabranch.training.replica import describe_replica_ranks
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_data_exists, check_same_workers, list_changeable
@@ -184,6 +187,8 @@ def train_in_this_process(
     test_each_epoch: bool,
     agree: Callable[[Config, Communicator], Config] | None = None,
     step: int | None = None,
+    named: Collection[str] = (),
+    waits_for_job: bool = False,
 ) -> None:
     """Connect to the run's other processes, if there are any, and run this process's share of the training.
 
@@ -195,19 +200,41 @@ def train_in_this_process(
         test_each_epoch: Whether to measure the test error after each epoch, if no other rank has to wait for it.
         agree: Collective function that makes the settings that each process chose locally identical on all.
         step: The step of the checkpoint to which a resumed run returns. Default: it continues from the newest.
+        named: The options that the user has named, which a site does not adopt from its job.
+        waits_for_job: Whether a site only joins a job that another has defined.
     """
     world = config.parallel.world
     comm = load_backend(world).join(config.layout.processes) if world in PROCESS_BACKENDS else None
+    joiner = Joiner(
+        partial(load_and_resolve, cores=count_process_cores(comm), resume=resume),
+        named if resume else find_given_options(config, named),
+        resumed=RunDirectory(Path(config.run.out or "")) if resume else None,
+        waits_for_job=waits_for_job,
+        is_returning=step is not None,
+    )
+    with closing(joiner):
+        run, folder = set_up(
+            agree(config, comm) if comm and agree else config,
+            comm,
+            joiner,
+            partial(open_run_directory, resume=resume, overwrite=overwrite),
+            AnabranchError,  # Any other exception aborts all ranks and reports its location.
+            step,
+        )
+        _train_and_report(run, folder, comm, report, resume=resume, test_each_epoch=test_each_epoch)
+
+
+def _train_and_report(
+    run: ResolvedRun,
+    folder: RunDirectory,
+    comm: Communicator | None,
+    report: Callable[[RunDirectory, dict[str, Any]], None],
+    *,
+    resume: bool,
+    test_each_epoch: bool,
+) -> None:
     is_leader = comm is None or comm.rank == 0
     display: Display = make_display() if is_leader else StandbyDisplay()
-    run, folder = set_up(
-        agree(config, comm) if comm and agree else config,
-        comm,
-        partial(load_and_resolve, cores=count_process_cores(comm), resume=resume),
-        partial(open_run_directory, resume=resume, overwrite=overwrite),
-        AnabranchError,  # Any other exception aborts all ranks and reports its location.
-        step,
-    )
 
     def show_report(display: Display, summary: dict[str, Any]) -> None:
         with printing_status(display.print_status):
@@ -235,14 +262,17 @@ def train_in_this_process(
         exit_without_failed_ranks(comm, run)
 
 
-def load_and_resolve(config: Config, cores: int, *, resume: bool) -> ResolvedRun:
-    """Load the dataset and resolve the run's settings. When resuming, check that data and workers are unchanged."""
+def load_and_resolve(config: Config, shared: Preparation | None = None, *, cores: int, resume: bool) -> ResolvedRun:
+    """Load the dataset and resolve the run's settings. When resuming, check that data and workers are unchanged.
+
+    A new site passes the preparation of the data that is `shared` in its job.
+    """
     folder = RunDirectory(Path(config.run.out or ""))
     if resume:
         check_same_workers(folder, config)
         check_data_exists(config)
     config = fit_vocabulary(config, config.data.data)
-    dataset = load_data(config, folder.read_data_record() if resume else None)
+    dataset = load_data(config, folder.read_data_record() if resume else None, shared)
     if resume:  # Report changed data before `resolve` blames the model for the mismatch.
         check_data_unchanged(dataset, folder)
     return resolve(config, dataset, cores)

@@ -19,7 +19,7 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
     if isinstance(stopping, BySteps):
         stopping = stopping.with_epoch_length(steps_per_epoch)
         _warn_about_steps(config, strategy, stopping)
-    if config.model.description.is_language_model and config.training.max_steps is None:
+    if config.model.description.is_language_model and not (config.training.max_steps or config.training.epoch_steps):
         _log_length(config, stopping.limit, steps_per_epoch)
     is_single_epoch = stopping.limit == 1 and not config.training.eval_every
     if is_single_epoch and config.run.max_seconds is not None and not trains_by_steps(config.capabilities()):

@@ -7,17 +7,11 @@ horizon grows in proportion to the number of rounds, until it reaches the publis
 """
 
 import math
-from dataclasses import replace
-from typing import Any
 
-import torch
 from torch import nn
 
-from anabranch.errors import UsageError, flag
 from anabranch.models.llama import Transformer
 from anabranch.models.transformer import GPT
-from anabranch.strategies import Task
-from anabranch.strategies.registry.catalogue import name_of
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
@@ -82,26 +76,3 @@ def _count_steps(options: PhaseOptions, shard_size: int) -> int:
     steps_per_epoch = math.ceil(shard_size / max(1, options.batch * options.accumulate))
     by_epochs = None if options.epoch_limit is None else options.epoch_limit * steps_per_epoch
     return min(steps for steps in (options.max_steps, by_epochs) if steps is not None)
-
-
-def are_outer_settings_shared(strategy: Any, module: nn.Module) -> bool:
-    """Return whether a site may have chosen its outer settings, so that newcomers get them with the job's state."""
-    return name_of(strategy) in _STRATEGIES and strategy.outer_optimizer is None and is_language_model(module)
-
-
-def adopt_outer_settings(strategy: Any, task: Task, config: Config) -> Any:
-    """Add the outer settings to the state of `task`, and return `strategy` with those that the state already has."""
-    site = {name: float(getattr(strategy, name)) for name in OUTER_OPTIONS}
-    saved = torch.tensor([[[*site.values()]]], dtype=torch.float64, device="cpu")
-    task.keep("outer settings", saved, scope="replicated")
-    job = dict(zip(OUTER_OPTIONS, saved.flatten().tolist(), strict=True))
-    if job == site:
-        return strategy
-    described = " and ".join(flag(name, value) for name, value in job.items())
-    if not isinstance(config["outer_momentum"], DefaultFloat):
-        raise UsageError(
-            f"The job trains with {described}, but this site has {' and '.join(map(str, site.values()))}. Start it "
-            "as a new run without outer options, and it adopts the job's."
-        )
-    log_wrapped(f"This site adopts the job's {described}.")
-    return replace(strategy, **job)

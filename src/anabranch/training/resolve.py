@@ -48,7 +48,12 @@ from anabranch.training.callbacks.trackers import check_tensorboard, check_track
 from anabranch.training.config.checks import check_minimums, check_resolved_config
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.resolution import describe_hyperparameters, resolve_defaults, resolve_strategy
+from anabranch.training.config.resolution import (
+    describe_hyperparameters,
+    resolve_defaults,
+    resolve_epoch_steps,
+    resolve_strategy,
+)
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
 from anabranch.training.initial_weights import check_source
@@ -110,6 +115,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     config = prepare_user_optimizer(config, meta_model, user_objects)
     no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
     config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
+    config = resolve_epoch_steps(config, dataset.examples)
     config = resolve_outer_settings(config, meta_model, dataset.examples)
     if config.parallel.processes:
         cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count

@@ -99,6 +99,7 @@ class ResolvedRun:
         finetuning: The phase that fine-tunes a DBN as a classifier, if there is one.
         has_spare_cores: Whether this process has more cores than threads, and the backend is not simulated.
         reordered_dataset: The dataset in the order that `--partition` requires, or None for random shards.
+        may_start_job: For a site, whether it may start its job from untrained weights.
     """
 
     config: Config
@@ -111,6 +112,7 @@ class ResolvedRun:
     finetuning: Phase[Supervision] | None
     has_spare_cores: bool = False
     reordered_dataset: Dataset | None = None
+    may_start_job: bool = True
 
     @property
     def model(self) -> ModelDescription:

@@ -163,6 +163,13 @@ class RunDirectory:
         """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""
         return sum(os.access(path, os.F_OK) for path in (self.config, self.environment, self.steps)) >= 2
 
+    def is_unadmitted_site(self) -> bool:
+        """Return whether the directory holds a site that has never taken part in its job, and has nothing to lose."""
+        has_work = self.membership.exists() or self.summary.exists() or self.find_newest_model()
+        if has_work or not self.is_run() or any(self.checkpoints.glob("[0-9]*")):
+            return False
+        return "join" in self.read_config_tables().get("parallel", {})
+
     def is_checkpoint_file(self, path: Path) -> bool:
         """Return whether `path` is a file of a complete, partial or damaged checkpoint."""
         return self._matches(_CHECKPOINT_FILE, path)

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar, cast
 
@@ -12,6 +13,7 @@ from anabranch.training.changes import change_plan
 from anabranch.training.checkpoint.format import check_checkpoints_can_be_written
 from anabranch.training.config.schema import Config
 from anabranch.training.device import measure_matmul_rates, warn_if_device_changed
+from anabranch.training.joining.joiner import Joiner
 from anabranch.training.resume import check_resumable, update_time_limit
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, claim_run_path
@@ -28,7 +30,7 @@ Folder = TypeVar("Folder", bound=RunDirectory | None)
 def set_up(
     config: Config,
     comm: Communicator | None,
-    resolve_run: Callable[[Config], ResolvedRun],
+    resolve_run: Callable[[Config], ResolvedRun] | Joiner,
     open_folder: Callable[[ResolvedRun], Folder],
     expected_error: type[Exception] = Exception,
     step: int | None = None,
@@ -41,11 +43,12 @@ def set_up(
     Args:
         config: The options, with the backend already resolved.
         comm: Communicator of all ranks, or None if this process runs all of them.
-        resolve_run: Function that loads the data and resolves the run.
+        resolve_run: Function that loads the data and resolves the run, or a `Joiner` if the run may be a site.
         open_folder: Function that creates or reopens the run directory, or returns None if the run has none.
         expected_error: Type of the exceptions that cause an error on all ranks if one rank raises them.
         step: The step of the checkpoint to which a resumed run returns. Default: it continues from the newest.
     """
+    joiner = resolve_run if isinstance(resolve_run, Joiner) else Joiner(lambda options, _: resolve_run(options))
 
     def with_folder(run: ResolvedRun) -> tuple[ResolvedRun, Folder]:
         if (folder := open_folder(run)) is not None:
@@ -57,10 +60,10 @@ def set_up(
         return run, folder
 
     if comm is None:
-        return with_folder(resolve_run(config))
+        return with_folder(joiner.lead(config))
     check_same_options(config, comm)
     config = _with_common_dtype(resolve_server(config, comm), comm)
-    leader_run = run_and_sync_errors(comm, lambda: None if comm.rank else resolve_run(config), expected_error)
+    leader_run = run_and_sync_errors(comm, lambda: None if comm.rank else joiner.lead(config), expected_error)
     if config.training.products == "auto":
         products = broadcast_matmul_choice(comm, leader_run.numerics.products if leader_run else "")
         if leader_run and products != leader_run.numerics.products:
@@ -75,9 +78,9 @@ def set_up(
     )
     if path is not None:
         check_shared_directory(Path(path), comm)
-    run = run_and_sync_errors(
-        comm, lambda: leader_result[0] if leader_result else resolve_run(config.with_options(**choices)), expected_error
-    )
+    adoption = "" if config.parallel.join is None else broadcast_text(comm, joiner.adoption)
+    follow = partial(joiner.follow, config.with_options(**choices), adoption)
+    run = run_and_sync_errors(comm, lambda: leader_result[0] if leader_result else follow(), expected_error)
     return run, cast(Folder, None if path is None else RunDirectory(Path(path)))
 
 

@@ -1,6 +1,5 @@
 """`--join`: a run that is one site of a job. Apart from the means of its rounds, it is a run of one worker."""
 
-import json
 import time
 import zlib
 from collections.abc import Callable, Sequence
@@ -17,10 +16,11 @@ from anabranch.comm.base import Communicator, get_link_usage, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
 from anabranch.errors import StorageError, UsageError, flag
-from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
 from anabranch.sites import (
+    UNKNOWN_MODEL,
     Hooks,
+    JobDefinition,
     Membership,
     ProgressMeter,
     Record,
@@ -29,12 +29,11 @@ from anabranch.sites import (
 )
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
-from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.model_meaning import describe_meaning
 from anabranch.strategies.sync.opening import open_site
 from anabranch.strategies.sync.shared_settings import (
-    FROZEN_SETTING,
     describe_module,
     describe_strategy,
     needs_equal_sites,
@@ -44,40 +43,23 @@ from anabranch.training.callbacks.progress import Display
 from anabranch.training.changes import follow_return
 from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.config.parallel import parse_site_part
-from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
+from anabranch.training.joining.describing import (
+    REMEDIES,
+    describe_options,
+    describe_preparation,
+    describe_properties,
+    describe_settings,
+)
 from anabranch.training.journal import RunJournal
-from anabranch.training.outer_settings import OUTER_OPTIONS, adopt_outer_settings, are_outer_settings_shared
 from anabranch.training.replica import ModelReplica
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.types import Step
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name
 
-# They may suit each site's machines. `steps` only chooses the defaults of others, and changes when a run stores them.
-_OWN_OPTIONS = ("device", "dtype", "products", "eval_every", "steps")
-_BATCH_OPTIONS = ("batch_size", "accumulate")
-_EPOCH_SETTING = "the number of steps in an epoch"
 _REPETITION = "#repetition"  # No site has this name.
 _UNEVEN = 1.3
-_DATA_SETTING = "the hash of the data's {}"
-_DATA_REMEDIES = {
-    "columns": "Give all sites the same columns in the same order",
-    "classes": "Give each site training examples of every class, with the same labels",
-    "categories": "Give all sites the same categories, each in at least 5 training rows, or encode them as numbers",
-    "scaling": f"Each site fits the scaling to its own rows. Scale the data beforehand, and pass {flag('scale')} none",
-    "fill values": "Each site fills missing values with its own median. Fill them beforehand, alike at all sites",
-    "dates": "Each site scales dates to its own range. Convert them to numbers beforehand",
-    "target scaling": (
-        "Built-in models scale the targets by each site's own rows. Use your own module, or give all sites the same "
-        "table and name them 0/N, 1/N and so on"
-    ),
-}
-_REMEDIES = {_DATA_SETTING.format(topic): remedy for topic, remedy in _DATA_REMEDIES.items()} | {
-    "batch_size": f"Give all sites the same {flag('batch_size')}. Its default depends on the N in {flag('site')} K/N",
-    _EPOCH_SETTING: f"Sites with other data or batches need the same {flag('max_steps')}",
-}
 
 
 def make_site_shard(rows: Rows, name: str, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool) -> Shard:
@@ -141,9 +123,10 @@ class SiteRun:
         journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
         with ExitStack() as undo:
             module = self.replica.get_full_model(network)
-            shares_outer = are_outer_settings_shared(strategy, module)
-            membership = self._open(strategy, module, self._describe_settings(strategy, module, task, shares_outer))
+            membership = self._open(strategy, module, self._define_job(strategy, network, task))
             undo.callback(membership.close)
+            base = self._find_base(task)
+            journal.store_job(lambda: {"definition": membership.settings.definition.to_json(), "base": membership.base})
             journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
             membership.progress.report_length(task.total_steps)
             batch = task.shard.batch_size
@@ -163,16 +146,13 @@ class SiteRun:
                 return self._keep_checkpoint(f"round-{membership.position.round}", step)
 
             def run_strategy() -> None:
-                nonlocal strategy
-                sites.attach(
-                    task, get_roles(task), self._list_shapes(network, task), Hooks(begin_wait, check_stop, keep)
-                )
-                if shares_outer:
-                    strategy = self._adopt_outer_settings(strategy, task)
+                hooks = Hooks(begin_wait, check_stop, keep)
+                sites.attach(task, get_roles(task), self._list_shapes(network, task), hooks, base)
                 for _ in iter_steps(strategy, task, comm):
                     pass
 
             while received := sites.catch_new_state(run_strategy):
+                base = membership.base
                 task = make_task(_continue_at(received, task))
             keep_last_edits(task)
             sites.close()
@@ -186,14 +166,15 @@ class SiteRun:
         journal.end()
         return task
 
-    def _adopt_outer_settings(self, strategy: Strategy, task: Task) -> Strategy:
-        adopted: Strategy = adopt_outer_settings(strategy, task, self.run.config)
-        if adopted is not strategy and self.folder and self.ranks.rank == 0:
-            settings = {name: getattr(adopted, name) for name in OUTER_OPTIONS}
-            self.folder.write_config(self.folder.read_config().with_options(**settings))
-        return adopted
+    def _find_base(self, task: Task) -> str | torch.Tensor:
+        """Return the trained model from which the state of `task` began: its weights, or their stored hash, or ""."""
+        model = self.run.model
+        is_trained = self.run.config.model.init_from or (model.kind == "hf" and not model.has_random_weights)
+        if (stored := self.journal.restored_job) is not None:
+            return str(stored.get("base", UNKNOWN_MODEL if is_trained else ""))
+        return task.objective.weights if is_trained else ""
 
-    def _open(self, strategy: Strategy, module: nn.Module, shared_settings: dict[str, str]) -> Membership:
+    def _open(self, strategy: Strategy, module: nn.Module, definition: JobDefinition) -> Membership:
         options = self.run.config.parallel
         ranks = get_untimed(self.ranks)
         is_divided_otherwise = ranks.size > 1 and not self.replica.sharding  # as under tensor parallelism
@@ -202,53 +183,33 @@ class SiteRun:
             self._name,
             SiteProcesses(ranks.rank, ranks.size, ranks.allreduce, is_sharded=True),
             strategy,
-            shared_settings,
+            definition,
             min_sites=options.min_replicas,
             deadline=options.deadline,
             needs_equal_sites=needs_equal_sites(strategy, module) or is_divided_otherwise,
-            remedies=_REMEDIES,
+            remedies=REMEDIES,
+            may_start=self.run.may_start_job,
             record=self._record,
         )
 
-    def _describe_settings(
-        self, strategy: Strategy, module: nn.Module, task: Task, shares_outer: bool
-    ) -> dict[str, str]:
-        """Return all that the sites must share. Its order is part of the hash that sites of other releases compare."""
-        is_fixed = exchange_of(strategy).sites == "fixed"
-        shared_settings = describe_strategy(strategy, "join") | self._describe_options(task, is_fixed=is_fixed)
-        if shares_outer:  # A newcomer adopts them with the state.
-            for name in OUTER_OPTIONS:
-                del shared_settings[name]
-        if sharding := self.replica.sharding:
-            frozen = dict(sharding.frozen)
-        else:
-            frozen = {name: compute_digest(p) for name, p in module.named_parameters() if not p.requires_grad}
-        shared_settings |= describe_module(module, None)
-        shared_settings[FROZEN_SETTING] = _hash_text(json.dumps(frozen, sort_keys=True))
-        return shared_settings
+    def _define_job(self, strategy: Strategy, network: nn.Module, task: Task) -> JobDefinition:
+        """Return the definition of the job, as this site would start it. Collective."""
+        run = self.run
+        module = self.replica.get_full_model(network)
+        settings = describe_strategy(strategy, "join") | describe_settings(run, task.total_steps)
+        with_values = network.sharded_module if self.replica.sharding else module
+        meaning = describe_meaning(cast(nn.Module, with_values), get_untimed(self.ranks).allreduce)
+        return JobDefinition(
+            describe_options(run, task.shard.steps),
+            settings | describe_module(module),
+            describe_properties(run) | meaning,
+            describe_preparation(run),
+        )
 
     def _list_shapes(self, network: nn.Module, task: Task) -> Sequence[torch.Size]:
         """Return the shapes of the parameters in the flat weights, before any sharding."""
         trained = [p.shape for p in self.replica.get_full_model(network).parameters() if p.requires_grad]
         return trained if self.replica.sharding else task.objective.shapes() or trained
-
-    def _describe_options(self, task: Task, *, is_fixed: bool) -> dict[str, str]:
-        """Return what else must be equal on all sites. Their data may differ, but not how those are prepared."""
-        config = self.run.config
-        preparation = self.run.dataset.preparation
-        own_options = _OWN_OPTIONS if is_fixed else (*_OWN_OPTIONS, *_BATCH_OPTIONS)
-        names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] == "training" and name not in own_options]
-        shared_settings = {to_standard_name(name): str(config[name]) for name in names}
-        shared_settings["epochs"] = str(
-            config.training.epoch_limit
-        )  # A default that `max_steps` replaces is not stored.
-        shared_settings["min_sites"] = str(config.parallel.min_replicas or 1)
-        if config.training.max_steps is None:
-            shared_settings[_EPOCH_SETTING] = str(task.shard.steps)
-        if preparation:
-            for topic, values in preparation.describe_meaning().items():
-                shared_settings[_DATA_SETTING.format(topic)] = _hash_text(json.dumps(values))
-        return shared_settings
 
     def _keep_checkpoint(self, label: str, step: int) -> str:
         """Preserve the newest checkpoint and all after `step` under `label`. Return the path, or "". Collective."""
@@ -302,10 +263,6 @@ class SiteRun:
             self.journal.record_round(entry)
         if self.folder and self.ranks.rank == 0:
             self.folder.append_membership(entry)
-
-
-def _hash_text(text: str) -> str:
-    return f"{zlib.crc32(text.encode()):x}"
 
 
 def _continue_at(state: TaskState, task: Task) -> TaskState:

@@ -19,9 +19,9 @@ from anabranch.comm.launchers import is_standalone as is_standalone  # deprecate
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag
-from anabranch.sites import find_relay, is_relay_address
+from anabranch.sites import find_relay, find_token_address, is_relay_address
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
-from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.checks import check_before_launch, check_own_options
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.initial_weights import resolve_source
@@ -63,8 +63,12 @@ def resolve_backend(config: Config) -> Config:
         gpus.select(local_rank())  # must precede MPI's start, which picks the NIC nearest to the current GPU
     backend, workers = config.parallel.world, config.parallel.workers
     launcher_backend, n_launched = detect_launched_ranks(backend)
-    config = resolve_source(_resolve_site(config))
-    check_before_launch(config)
+    config = _resolve_site(config)
+    if config.parallel.join is None:
+        config = resolve_source(config)
+        check_before_launch(config)
+    else:  # `Joiner` does the rest, once the site has the job's options.
+        check_own_options(config)
     processes = config.parallel.processes
     if backend == "auto" and not n_launched and (processes or config.parallel.survive * workers) > 1:
         backend = "mpi" if config.parallel.survive or has_mpirun() else "torch"
@@ -110,7 +114,10 @@ def resolve_backend(config: Config) -> Config:
 
 
 def _resolve_site(config: Config) -> Config:
-    """Return `config` with the name in the site's token, if it joins through a relay."""
+    """Return `config` with the address and the name in the site's token, if it joins through a relay."""
+    # A token in the environment must not make a site of every run.
+    if config.parallel.join is None and (config.parallel.token_file or config.parallel.min_replicas):
+        config = config.with_options(join=find_token_address(token_file=config.parallel.token_file))
     parallel = config.parallel
     if is_relay_address(parallel.join) and (relay := find_relay(parallel.join, token_file=parallel.token_file)):
         return config.with_options(site=relay.choose_name(parallel.site))

@@ -35,7 +35,7 @@ _SYNONYMS = {
 """Our flags for those of other tools that are spelled too differently to be found as typos."""
 _ADDRESSES = ("join", "address", "coordinator", "listen")
 _COLUMNS_AND_CLASSES = ("labels", "target", "ignore", "categorical", "numeric", "sample_weight", "keep", "label")
-_MAY_HOLD_URL = frozenset((*_ADDRESSES, *_COLUMNS_AND_CLASSES, "class_weight", "prompt"))
+_MAY_HOLD_URL = frozenset((*_ADDRESSES, *_COLUMNS_AND_CLASSES, "classes", "class_weight", "prompt"))
 """The fields whose value is an address or the user's own text. In any other, a URL would be mistaken for a path."""
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (

@@ -8,6 +8,7 @@ Each name is looked up only when it is used, so a release that removes one disab
 import ctypes
 import importlib
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -250,6 +251,11 @@ def get_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module that `torch.compile` has wrapped in `module`, or None. The wrapper has no public way back."""
     children = module._modules  # Those of a scripted module have no method `get`.
     return children["_orig_mod"] if "_orig_mod" in children else None  # noqa: SIM401
+
+
+def remove_wrapper_names(name: str) -> str:
+    """Return a parameter's `name` without the private parts that compilation and activation checkpointing add."""
+    return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
 
 
 def is_compiled(module: nn.Module) -> bool:

@@ -10,6 +10,7 @@ Plan, compare and run distributed training of PyTorch models.
   anabranch train         train a model in one process or on several workers
   anabranch coordinator   host a job whose sites start separately, and watch it
   anabranch invite        make the token with which a site joins that job
+  anabranch join          train as a further site, with only a token and data
   anabranch revoke        end a site's token, and remove it from the job
   anabranch status        show the sites of a running job, and its loss
   anabranch predict       predict classes or values for new data
@@ -23,7 +24,6 @@ Plan, compare and run distributed training of PyTorch models.
   anabranch reproduce     reproduce a paper's tables and figures
   anabranch calibrate     measure this machine and write a cluster file
   anabranch doctor        check the installation and suggest fixes
-
 Examples:
   anabranch plan --model 1B --tokens 20B --cluster h100 --gpus 64
 
@@ -44,26 +44,45 @@ The coordinator stores no weights, and can be restarted at any time.
 
 Examples:
   anabranch coordinator --keys keys
-  anabranch invite 0/2 --keys keys > first.token
-  anabranch train --strategy diloco --every 50 \\
-      --join https://hub.example.org:29400 --token-file first.token
+  anabranch invite east --keys keys --address hub.example.org:29400 > east.token
+  anabranch train book.txt --model gpt --every 50 --token-file east.token
   anabranch coordinator --listen 10.0.0.1:29400    in a private network
 
 All options: anabranch coordinator --help
 """,
     "invite": """\
-usage: anabranch invite NAME --keys DIR [--read-only]
+usage: anabranch invite NAME --keys DIR [--address HOST:PORT] [--read-only]
 Print a token with which a site joins a coordinator that has keys.
 
   NAME         name of the site; 0/2 also selects the first half of the data
   --keys DIR   the directory that `anabranch coordinator --keys` uses
+  --address    HOST:PORT of the coordinator, which the site then need not type
   --read-only  a token for the status page, which cannot join the job
 
 Examples:
-  anabranch invite east --keys keys > east.token
+  anabranch invite east --keys keys --address hub.example.org:29400 > east.token
   anabranch invite monitor --keys keys --read-only
 
 All options: anabranch invite --help
+""",
+    "join": """\
+usage: anabranch join TOKEN_FILE [DATA] [OPTIONS]
+Train as a further site of a job that another site starts with `train`.
+
+  TOKEN_FILE      the file from `anabranch invite`, with an address
+  DATA            this site's text, table or image directory
+  --device NAME   cpu or cuda; default: a GPU if there is one
+  --batch-size N  examples in each of this site's steps
+  --out DIR       run directory; default: runs/NAME, with the token's name
+  --model NAME    only if the job's model is a local folder or your own code
+
+The site waits for the job, and adopts its options. The same command resumes.
+
+Examples:
+  anabranch join west.token book.txt
+  torchrun --nproc-per-node 4 -m anabranch join west.token book.txt
+
+More: anabranch join --help
 """,
     "revoke": """\
 usage: anabranch revoke NAME --keys DIR
@@ -78,10 +97,10 @@ Examples:
 All options: anabranch revoke --help
 """,
     "status": """\
-usage: anabranch status ADDRESS [--token-file FILE] [--json]
+usage: anabranch status [ADDRESS] [--token-file FILE] [--json]
 Show the sites of a job, its loss by round, and why sites were dropped.
 
-  ADDRESS            the coordinator: https://HOST:PORT, or HOST:PORT
+  ADDRESS            https://HOST:PORT or HOST:PORT; default: the token's
   --token-file FILE  a token, for https; default: $ANABRANCH_TOKEN
   --json             print JSON
 

@@ -49,7 +49,10 @@ ADVANCED = {
     "run": "preset test-each-epoch",
 }
 SPECIAL = {
-    "sites": ("Sites that start separately, and may fail and join", "join token-file site min-sites deadline"),
+    "sites": (
+        "Sites that start separately, and may fail and join",
+        "join token-file site min-sites deadline wait-for-job",
+    ),
     "model-parallel": ("Model parallelism", "model-parallel parallelism microbatches recompute cluster"),
     "parameter-server": ("Parameter server of asynchronous strategies", "server shards copies reassign"),
 }
@@ -97,6 +100,11 @@ MODELS = {
 _CLUSTER = "cluster nodes tasks-per-node threads-per-worker bandwidth latency"
 # The overviews of the other commands: the title of each section, its options, and whether they are shown briefly.
 OVERVIEWS = {
+    "join": [
+        ("This site", "data test-data device dtype batch-size accumulate threads deadline", True),
+        ("Only if the token or the job needs it", "join tokenizer init-from", True),
+        ("Run directory", "overwrite checkpoint-seconds eval-every", True),
+    ],
     "simulate": [
         ("Simulation", "workers timing-only target-error trace out", False),
         ("Cluster", _CLUSTER, False),

@@ -120,7 +120,7 @@ def read_content(
     if path.is_dir():
         if (marker := next((name for name in UNSUPPORTED_FORMATS if (path / name).is_file()), None)) is not None:
             raise UsageError(UNSUPPORTED_FORMATS[marker].format(path=path, name=str(path)))
-        return read_folder(path, labels, behavior=behavior)
+        return read_folder(path, labels, behavior=behavior, may_lack_classes=bool(schema and schema.may_lack_classes))
     if not os.access(path, os.R_OK):
         raise UsageError(f"Cannot read {path}. Check its permissions.")
     if schema is not None and format_suffix(path) in TABLE_SUFFIXES:

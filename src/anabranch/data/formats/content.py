@@ -81,6 +81,7 @@ class Schema:
         problem: The user's choice between classes and regression, if there is one.
         keep_unlabeled: Whether a training table keeps its rows without a label; see `Content.unlabeled`.
         adopted_day_order: The flag of that name in `Behavior`.
+        may_lack_classes: Whether the classes are known, so that a single subfolder of images is one of them.
     """
 
     columns: tuple[str, ...] = ()
@@ -99,6 +100,7 @@ class Schema:
     problem: str | None = None
     keep_unlabeled: bool = False
     adopted_day_order: bool = True
+    may_lack_classes: bool = False
 
     def is_typed(self, *, typed_columns: bool) -> bool:
         """Return whether the table's columns have types: stored ones, or new ones if `typed_columns` is set."""

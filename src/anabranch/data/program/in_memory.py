@@ -120,6 +120,8 @@ def as_dataset(
     log_target: LogTarget = "auto",
     generative: bool = False,
     mixed_units: bool = False,
+    classes: int | Sequence[str] | None = None,
+    shared: Preparation | None = None,
 ) -> tuple[Dataset, Shape | None]:
     """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
 
@@ -161,6 +163,8 @@ def as_dataset(
             skewed.
         generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
+        classes: Number of classes, or their names. Default: inferred from the labels.
+        shared: The preparation of other data, which is applied instead of being fitted to these.
 
     Returns:
         The dataset, which stores examples as flat rows, and the original shape of one example. The shape is None if the
@@ -185,7 +189,8 @@ def as_dataset(
             f"collate_fn merges items into batches, but the data are a {type(data).__name__}. Pass a list of items or "
             "a torch Dataset, or remove collate_fn."
         )
-    if is_table(data, config.schema) or (is_frame(features_of(data)) and find_table_option(config)):
+    needs_columns = find_table_option(config) or config.schema.table
+    if is_table(data, config.schema) or (is_frame(features_of(data)) and needs_columns):
         return build("the table", _convert_table(data, test, config, weights), config), None
     _check_applicable(data, test, config)
     if isinstance(data, Dataset):

@@ -341,6 +341,8 @@ def _read_new_table(
 ) -> Content:
     predicting = schema.width is not None
     weights_index = None if predicting or not schema.weights else _find_weights_column(table, known)
+    if weights_index is None and schema.weights and not predicting and table.names:  # Only one site may have it.
+        weights_index = find_name_indices([schema.weights], table.names)[0]
     if weights_index is not None:
         schema = replace(schema, keep=(*schema.keep, str(schema.weights)))  # It is not reported as unused.
     indices, label_index, notes = _match_columns(table, labels, schema, known)

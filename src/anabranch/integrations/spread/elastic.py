@@ -1,11 +1,14 @@
 """Fault tolerance for `spread`: sites (groups of processes with one model copy) start separately, fail and join."""
 
+import json
 import os
 import platform
 import re
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -18,11 +21,15 @@ from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag
+from anabranch.integrations.spread.arguments import check_examples, resolve_strategy
 from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.sites import (
+    LOCAL,
     Coordinator,
+    JobDefinition,
+    Lobby,
     Membership,
     Rejoined,
     Relay,
@@ -35,10 +42,19 @@ from anabranch.sites import (
 )
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.model_meaning import describe_meaning
 from anabranch.strategies.sync.opening import CommonLaunch, open_site
-from anabranch.strategies.sync.shared_settings import describe_module, describe_strategy, needs_equal_sites
+from anabranch.strategies.sync.shared_settings import (
+    describe_module,
+    describe_strategy,
+    list_strategy_values,
+    needs_equal_sites,
+)
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks
+from anabranch.utils.notices import notice
+from anabranch.utils.option_names import to_standard_name
 
 
 @dataclass(frozen=True)
@@ -92,12 +108,13 @@ class ElasticOptions:
             raise UsageError("survive needs torch.distributed. Call init_process_group first, or launch with torchrun.")
 
     def join(
-        self, module: nn.Module, strategy: Strategy, shards: ShardGroup | None, undo: ExitStack
-    ) -> tuple[Communicator, ElasticGroup | None]:
+        self, module: nn.Module, parsed: ParsedStrategy, strategy: Strategy, shards: ShardGroup | None, undo: ExitStack
+    ) -> tuple[Communicator, ElasticGroup | None, Strategy]:
         """Connect this separately started site to the training job whose coordinator is `self.store`.
 
-        Return the communicator for the strategy, and the `ElasticGroup` of sites, which is None if the number of sites
-        is fixed. `shards` connects the ranks that shard `module`, if any. Closing `undo` leaves the job.
+        Return the communicator for the strategy, the `ElasticGroup` of sites, which is None if the number of sites is
+        fixed, and `strategy` with the job's options for those that the `parsed` arguments leave out. `shards` connects
+        the ranks that shard `module`, if any. Closing `undo` leaves the job.
         """
         coordinator = find_coordinator(self.store, token=self.token)
         if shards and self.process_group is not None:
@@ -108,12 +125,36 @@ class ElasticOptions:
         processes = _connect_site(shards, self.process_group or _find_ddp_group(module), undo)
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
         own_name = coordinator.choose_name(self.site) if isinstance(coordinator, Relay) else self.site or default_name
-        membership = self._open(coordinator, processes.broadcast_text(own_name), processes, module, strategy)
+        name = processes.broadcast_text(own_name)
+        job_options = _fetch_job_options(coordinator, name) if processes.rank == 0 else {}
+        options, strategy = self._adopt(json.loads(processes.broadcast_text(json.dumps(job_options))), parsed, strategy)
+        membership = options._open(coordinator, name, processes, module, strategy)
         undo.callback(membership.close)
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
-                return undo.enter_context(membership.connect_fixed(lambda: State(0, {}))), None
-        return TorchCommunicator.single(), self._make_elastic_group(module, membership, undo)
+                return undo.enter_context(membership.connect_fixed(lambda: State(0, {}))), None, strategy
+        return TorchCommunicator.single(), self._make_elastic_group(module, membership, undo), strategy
+
+    def _adopt(
+        self, job: Mapping[str, Any], parsed: ParsedStrategy, strategy: Strategy
+    ) -> tuple["ElasticOptions", Strategy]:
+        """Return these options and `strategy` with the values in `job` for what the user has not given."""
+        own = list_strategy_values(strategy)
+        if job.get("strategy") != own["strategy"]:  # There is no job, or admission names the difference.
+            return self, strategy
+        is_complete = strategy is parsed.user_strategy
+        unset = [] if is_complete else sorted(parsed.capabilities.takes.keys() - {*parsed.options, "offload"})
+        adopted = {name: job[name] for name in unset if job.get(name) not in (None, own.get(name))}
+        if adopted:  # As text, their types are checked.
+            words = [word for name, x in adopted.items() for word in to_option_arguments(to_standard_name(name), x)]
+            strategy = resolve_strategy(shlex.join([str(own["strategy"]), *words]), parsed.options, None)
+            check_examples(self.examples, strategy)
+        if self.min_replicas is None and job.get("min_replicas", 1) != 1:
+            check_site_options(None, job["min_replicas"], None)
+            adopted["min_replicas"] = job["min_replicas"]
+        if adopted:
+            notice(f"This site adopts the job's {', '.join(flag(*entry) for entry in adopted.items())}.")
+        return replace(self, min_replicas=adopted.get("min_replicas", self.min_replicas)), strategy
 
     def start_job(
         self,
@@ -153,13 +194,17 @@ class ElasticOptions:
         strategy: Strategy,
         launch: CommonLaunch | None = None,
     ) -> Membership:
-        shared_settings = describe_strategy(strategy, self._option) | {"min_sites": str(self.min_replicas or 1)}
+        definition = JobDefinition(
+            {"model": LOCAL, "optimizer": LOCAL, **list_strategy_values(strategy)},
+            describe_strategy(strategy, self._option) | describe_module(module),
+            describe_meaning(module, processes.allreduce),
+        )
         return open_site(
             coordinator,
             name,
             processes,
             strategy,
-            shared_settings | describe_module(module, processes.allreduce),
+            definition,
             min_sites=self.min_replicas,
             deadline=self.deadline,
             needs_equal_sites=needs_equal_sites(strategy, module),
@@ -170,6 +215,15 @@ class ElasticOptions:
         return ElasticGroup(
             membership, lambda: list_buffers(module), undo, self.examples or 1, self.examples_per_step or 0
         )
+
+
+def _fetch_job_options(coordinator: Coordinator | Relay, name: str) -> Mapping[str, Any]:
+    """Return the options of the job at `coordinator`, or none if it has no job now."""
+    # All processes of the site meet the same error when they connect.
+    with suppress(UsageError), closing(Lobby(coordinator, name, may_define=False)) as lobby:
+        if job := lobby.look():
+            return job.definition.options
+    return {}
 
 
 def _find_ddp_group(module: nn.Module) -> dist.ProcessGroup | None:

@@ -38,7 +38,7 @@ from anabranch.optim.stored import pad_json
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
@@ -134,8 +134,8 @@ def spread(
             module, or those of `process_group` or of a DDP wrapper, or else this process. "allreduce" takes exactly
             `min_sites` sites, ends if one fails, and cannot be relayed.
         join: Another name of `store`, as in `fit` and `anabranch train`.
-        token: This site's token from `anabranch invite`, for an https:// address. Default: the environment variable
-            ANABRANCH_TOKEN.
+        token: This site's token from `anabranch invite`, for an https:// address. If it holds that address, `store` may
+            be left out. Default: the environment variable ANABRANCH_TOKEN.
         site: With `store`, the name of this site, which should also select its data. Default: the name in the token,
             or else the host name and the process ID.
         min_sites: Number of sites below which training waits, with `survive` or `store`. Default: 1.
@@ -176,6 +176,10 @@ def spread(
         if store is not None and join is not None:
             raise UsageError("join and store are two names of one argument. Remove one of them.")
         store = join if store is None else store
+        if store is None and token is not None:
+            from anabranch.sites import find_token_address  # A loop without sites loads none of that package.
+
+            store = find_token_address(token=token)
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy)
@@ -201,7 +205,8 @@ def spread(
                 )
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
             if elastic and store is not None:
-                comm, sites = elastic.join(module, resolved_strategy, shards, undo)
+                parsed = parse_strategy(strategy, options)
+                comm, sites, resolved_strategy = elastic.join(module, parsed, resolved_strategy, shards, undo)
                 torch_ranks = get_torch_ranks(comm.alone(), None)
             else:
                 launch = undo.enter_context(ExitStack())

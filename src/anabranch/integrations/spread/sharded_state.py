@@ -24,11 +24,10 @@ from anabranch.integrations.spread.state import EDITS
 from anabranch.models.flat import split_into_views
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.runtime.task import get_roles
-from anabranch.utils.torch_compat import is_dtensor, to_local
+from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
 
 _TABLE = "shards"
 _ROWS = 256  # The table's shape must not depend on the number of shards.
-_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch.compile and activation checkpointing
 _OUTER_MOMENTUM = re.compile(r"optimizer\.\d+\.momentum_buffer")
 _FRAGMENT_NUMBER = re.compile(r"\.\d+")
 _SCALARS = ("steps", "worth of ")
@@ -47,7 +46,7 @@ class ShardedState:
         self._flat = runner.flat
         self._mesh = shard_group.mesh
         self._built_in = runner.built_in
-        names = {id(p): _WRAPPERS.sub("", name) for name, p in shard_group.module.named_parameters()}
+        names = {id(p): remove_wrapper_names(name) for name, p in shard_group.module.named_parameters()}
         self._names = [names[id(p)] for p in self._flat.parameters]
         ranks = self._mesh.mesh.flatten().tolist()
         self._shard = f"shard{ranks.index(dist.get_rank())}of{len(ranks)}"

@@ -13,6 +13,9 @@ from typing import Any, ClassVar, NewType
 
 from anabranch.sites.log.verdicts import Arrival, parse_arrival
 
+PROTOCOL = 3
+"""The version of the protocol. Sites and relays with different versions refuse each other."""
+
 # Sites compare the reasons that others have sent with these texts, so they are part of the protocol.
 TOO_SLOW = "it cannot catch up with the rounds, which takes more than"
 """The start of the reason for which a transfer ends if the link is too slow. The bandwidth follows."""

@@ -47,9 +47,13 @@ class SiteStatus:
     # The state that it holds.
 
     settings: str | None = None
-    """The hash of its shared settings. `Admission` -> `BasePeers`, `Hub`."""
+    """The hash of its shared settings. `Admission` -> `BasePeers`, `Lobby`."""
     position: Position | None = None
-    """The identifier of its training state. `Admission` -> `Admission`."""
+    """The identifier of its training state. `Admission`, `Lobby` -> `Admission`, `Lobby`."""
+    defines: bool | None = None
+    """For a site that has yet to build its model, whether it may define the job. `Lobby` -> `Lobby`."""
+    waits: bool | None = None
+    """Whether it waits outside the job. `Admission` -> `Lobby`."""
     is_trained: bool | None = None
     """Whether it has trained, or has loaded a saved state. `Admission`, `Membership` -> `Admission`."""
     is_provisional: bool | None = None
@@ -94,8 +98,6 @@ class SiteStatus:
 
     lane_problem: str | None = None
     """Why it cannot open a lane to the relay. `RelayConnections` -> `RelayPeers`, for a message."""
-    waits: bool | None = None
-    """Whether it waits outside the job. `Admission` -> `JobMonitor`."""
     missing: int | None = None
     """The number of further sites for which it waits. `JobWatcher` -> `JobMonitor`, and `Membership` for a message."""
     total_steps: float | None = None

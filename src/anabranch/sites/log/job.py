@@ -93,6 +93,17 @@ class Position(NamedTuple):
         return self.round > other.round
 
 
+class Origin(NamedTuple):
+    """Where the weights of a job or a site come from. `origins.py` has the rules that depend on it.
+
+    `base` is a hash of the trained model from which they began, or "" for random weights. `is_resumed` tells that they
+    came to this coordinator as a saved state.
+    """
+
+    base: str = ""
+    is_resumed: bool = False
+
+
 class Commit(NamedTuple):
     """The record of a completed synchronization round, in which the sites of a training job averaged their updates.
 
@@ -179,7 +190,9 @@ class Job:
         attempt: ID of the current attempt.
         group: ID of the connections between the members. They are reused after a successful round.
         settings_hash: Hash of the settings that all sites must share.
+        definition: ID of the `JobDefinition`, whose text the coordinator keeps beside the log.
         position: Identity of the training state that the members hold.
+        origin: Where their weights come from.
         members: IDs of the sites, the oldest first.
         is_fixed: Whether the sites cannot change once they train. The job then learns nothing of their progress.
         round_trip: Longest round trip of a member to the store, in seconds.
@@ -206,7 +219,9 @@ class Job:
     attempt: str = ""
     group: str = ""
     settings_hash: str = ""
+    definition: str = ""
     position: Position = Position(0, 0, 0)  # noqa: RUF009
+    origin: Origin = Origin()  # noqa: RUF009
     members: list[str] = field(default_factory=list)
     is_fixed: bool = False
     round_trip: float = 0.0
@@ -425,6 +440,7 @@ def parse_job(content: dict[str, Any]) -> Job:
     """Return the job whose `Job.to_json` is `content`, after a round trip through JSON."""
     job = Job(**content)
     job.position = Position(*map(int, job.position))
+    job.origin = Origin(*job.origin)
     job.last = job.last and parse_commit(job.last)
     job.transfers = {site: Transfer(*values) for site, values in job.transfers.items()}
     job.efforts = {name: Effort(*values) for name, values in job.efforts.items()}

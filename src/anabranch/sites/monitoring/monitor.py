@@ -9,12 +9,16 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from typing import Any
 
+from anabranch.errors import UsageError
+from anabranch.sites.definition import JobDefinition, Scalar
 from anabranch.sites.log.heartbeats import Heartbeat
 from anabranch.sites.log.job import Job, get_name, list_processes
 from anabranch.sites.log.pace import compute_shares, suggest_batches
 from anabranch.utils.formatting import format_bit_rate, format_count, format_name_list, format_throughput
+from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 Status = dict[str, Any]
 
@@ -42,10 +46,17 @@ class JobMonitor:
         self._losses = dict[int, dict[str, float]]()
         self._stride = 1
 
-    def observe(self, job: Job, heartbeats: Mapping[str, Heartbeat], departed: Collection[str] = ()) -> Status:
+    def observe(
+        self,
+        job: Job,
+        heartbeats: Mapping[str, Heartbeat],
+        departed: Collection[str] = (),
+        definition: str | None = None,
+    ) -> Status:
         """Take note of the present `job` and of the `heartbeats` of all its processes, and return its status.
 
         `departed` has the IDs of the members that are known to have gone, although the job still lists them.
+        `definition` is the text of the job's definition. The status shows only its options.
         """
         self.follow(job)
         members = [site for site in job.members if site not in departed]
@@ -75,6 +86,7 @@ class JobMonitor:
             "step": job.last.step if job.last else None,
             "total_steps": _find_total_steps(job, heartbeats),
             "members": len(members),
+            "options": _read_options(definition),
             "sites": rows,
             "balanced_batches": suggest_batches(present),
             "losses": [
@@ -129,6 +141,15 @@ class JobMonitor:
         buckets = {(each - 1) // self._stride: each for each in sorted(self._losses, reverse=True)}
         sampled = {*buckets.values(), newest}
         self._losses = {each: losses for each, losses in self._losses.items() if each in sampled}
+
+
+@lru_cache(maxsize=1)
+def _read_options(definition: str | None) -> dict[str, Scalar]:
+    try:
+        options = JobDefinition.parse(definition or "").options
+    except UsageError:
+        return {}
+    return {to_standard_name(name): to_standard_value(name, value) for name, value in options.items()}
 
 
 def _make_drop(name: str, reason: str, number: int | None) -> dict[str, Any]:
@@ -242,6 +263,13 @@ def tabulate_sites(status: Status) -> list[list[str]]:
         ]
         rows.append([site["name"], *("-" if value is None else show(value) for value, show in figures), site["state"]])
     return rows
+
+
+def list_options(status: Status) -> list[str]:
+    """Return each of the job's options as it is written on a command line."""
+    options = {f"--{name.replace('_', '-')}": value for name, value in status.get("options", {}).items()}
+    shown = {name: value for name, value in options.items() if value is not None and value is not False}
+    return [name if value is True else f"{name}={value}" for name, value in shown.items()]
 
 
 def format_drop(drop: Mapping[str, Any]) -> str:

@@ -1,8 +1,8 @@
 """The decisions by which a process starts, resumes, restores or joins a job, without harming what has been trained.
 
 - A site with untrained weights never starts a job while the store or a live site knows of a completed round.
-- Only a state with the same shared settings and more rounds replaces that of a job with members. A higher generation
-  counts as more rounds, and may also bring other settings to a job without members.
+- Only a state with the same definition replaces that of a job with members, and only if `log/origins.py` allows it. A
+  higher generation may also bring another plan to a job without members.
 - A job without members continues from a saved state, but trains only once the other sites had time to return.
 - A site asks for admission only when it and every member reach each other, and ever more rarely if it keeps failing.
 
@@ -19,7 +19,8 @@ from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter, LinkEvent, Request, Resume
-from anabranch.sites.log.job import Job, Position, get_name
+from anabranch.sites.log.job import Job, Origin, Position, get_name
+from anabranch.sites.log.origins import Verdict, Weights, describe_unrelated, judge
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
@@ -30,7 +31,7 @@ Place = Literal["member", "pending", "outside"]
 GRACE_TIMEOUTS = 3
 """The number of heartbeat timeouts for which a resumed job waits for sites that may hold a newer state."""
 
-_SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordinator within this time.
+SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordinator within this time.
 _UNREACHABLE_TIMEOUTS = 6
 _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
@@ -63,7 +64,8 @@ class Admission:
         self._limit = read_join_seconds()
         self._connections = read_connections() or 0
         self._position = position
-        self._is_saved_state = False
+        self._origin = Origin()
+        self._comparison = (("", False), "")  # the last definition that was compared, and how it differs
         self._has_contributed = False
         self._trained_lineage = ""  # that of the job in which the site has trained its present state
         self._held: Job | None = None  # the job whose state the site holds as a member
@@ -83,11 +85,18 @@ class Admission:
         """The identifier of the training state that the site holds."""
         return self._position
 
-    def restore(self, position: Position) -> None:
-        """Record that the site has loaded a saved state with the identifier `position`."""
+    @property
+    def weights(self) -> Weights:
+        """The identity of the site's weights."""
+        return Weights(self._position, self._origin)
+
+    def restore(self, position: Position, base: str | None = None) -> None:
+        """Record that the site has a state with the identifier `position`, which began from the model `base`."""
+        if base is not None:
+            self._origin = self._origin._replace(base=base)
         if position != self._position:
             trace(self._client.process, "has loaded a saved state of round %d", position.round)
-            self._is_saved_state = True
+            self._origin = self._origin._replace(is_resumed=True)
             self._trained_lineage = ""
             self._position = position
             self._held = None
@@ -96,7 +105,8 @@ class Admission:
     def adopt(self, job: Job, *, has_contributed: bool) -> None:
         """Record that the site holds the state of `job`, by a round to which it `has_contributed` or by a transfer."""
         self._position = job.position
-        self._is_saved_state = False
+        if job.attempt:  # A replayed round brings only its position.
+            self._origin = job.origin
         self._has_contributed |= has_contributed
         self._trained_lineage = job.lineage if has_contributed else ""
         self._client.update_status(position=job.position)
@@ -116,7 +126,8 @@ class Admission:
         """Return whether the site has trained rounds that the state of `job` may not contain."""
         position = self._position
         is_outdated = position.job_id == job.position.job_id and position.generation < job.position.generation
-        return (is_outdated and position.round > 0) or self._trained_lineage not in ("", job.lineage)
+        is_replaced = self._has_contributed and not self._is_in(job)
+        return ((is_outdated or is_replaced) and position.round > 0) or self._trained_lineage not in ("", job.lineage)
 
     # The store's state.
 
@@ -128,7 +139,7 @@ class Admission:
         self._observe(job)
         newer = self._find_newer(job)
         seconds = self._measure("behind", job.attempt if newer else None)
-        if newer and (self._settings.site_rank == 0 or seconds > _SETTLE_SECONDS):
+        if newer and (self._settings.site_rank == 0 or seconds > SETTLE_SECONDS):
             self._post_claim(job, newer)
 
     def _observe(self, job: Job) -> None:
@@ -138,7 +149,8 @@ class Admission:
         if job.attempt:
             self._seen = None if job.is_finished else job
         held = self._held
-        if held and is_ours and not held.position.is_after(job.position) and self._site not in job.members:
+        is_outside = is_ours and self._site not in job.members
+        if held and is_outside and judge(Weights.of(held), Weights.of(job)) == "follow":
             self._held = None
 
     def _find_newer(self, job: Job) -> Job | None:
@@ -150,7 +162,7 @@ class Admission:
         if held is None:
             return None
         if job.settings_hash == held.settings_hash:
-            return held if held.position.is_after(job.position) else None
+            return held if judge(Weights.of(held), Weights.of(job)) == "replace" else None
         return None if job.members or job.has_progress else held
 
     # Becoming a member.
@@ -204,14 +216,14 @@ class Admission:
             if is_ending:
                 return "outside", ""
             # An untrained site may as well belong to a new run, which any other of its sites would start.
-            is_untrained = self._position.round == 0 and not self._finished
+            is_untrained = self._position.round == 0 and self._settings.may_start and not self._finished
             if is_untrained and self._measure("finished", job.attempt) < GRACE_TIMEOUTS * self._client.timeout:
                 return "outside", "another site to start a new job, since the last has finished without this one"
             raise JobFinished(
                 f"The job at {self._client.coordinator} has finished at step {finished:,} without this site. Take the "
                 "model from a site that finished it. To train again, restart the coordinator."
             )
-        if is_member and self._position.is_after(job.position):
+        if is_member and self._judge(job) == "replace":
             return self._claim(job)
         if is_member:
             self._client.post(Drop(attempt=job.attempt, sites={self._site: OTHER_STATE}))
@@ -228,7 +240,8 @@ class Admission:
         if not (finished.is_finished and finished.last and finished.position.is_after(self._position)):
             return 0
         # Without a saved state, only its name shows that a site was lost from this job, and wants no new run.
-        was_lost = finished.settings_hash == self._settings.digest and finished.get_setback(self._site).times > 0
+        was_meant = finished.get_setback(self._site).times > 0 or not self._settings.may_start
+        was_lost = finished.settings_hash == self._settings.digest and was_meant
         is_own = self._position.job_id == finished.position.job_id or (was_lost and self._position.round == 0)
         return finished.last.step if self._finished or is_own else 0
 
@@ -242,24 +255,37 @@ class Admission:
         if self._has_newer_fellow(job):
             return "outside", "a site with a newer state"
         known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
-        if known_round and self._position.round == 0 and not self._position.generation:
+        is_displaced = job.has_progress and not self._is_in(job) and self._judge(job) != "replace"
+        if is_displaced or (known_round and self._position.round == 0 and not self._position.generation):
             self.missing_round = known_round
             return "outside", _CHECKPOINT
+        if not (self._position.round or self._origin.is_resumed or self._is_in(job) or settings.may_start):
+            return "outside", "the first site, which starts the job"
+        has_base = job.settings_hash == settings.digest and job.origin.base and job.position.round == 0
+        if has_base and not self.weights.is_trained:
+            self.warn("base", job.origin, f"The job began from a trained model, which this site lacks. {_NEW_JOB}.")
+            return "outside", "a site with the trained model"
         # A heartbeat shows only after two readings whether its site is alive.
         heartbeats = [self._client.get_heartbeat(site) for site in job.roster if site != self._site]
         is_unclear = any(heartbeat.beats < 2 and heartbeat.silence < 0.5 for heartbeat in heartbeats)
         may_be_restarted = bool(settings.coordinator.host) and not (job.attempt or settings.initial_sites)
-        if may_be_restarted and self._measure("empty", True) < min(_SETTLE_SECONDS, self._limit / 4):
+        if may_be_restarted and self._measure("empty", True) < min(SETTLE_SECONDS, self._limit / 4):
             return "pending", ""
         return ("pending", "") if is_unclear and not settings.initial_sites else self._claim(job)
+
+    def _is_in(self, job: Job) -> bool:
+        """Return whether the site holds a state of `job`, however old."""
+        return self._position.job_id == job.position.job_id
+
+    def _judge(self, job: Job) -> Verdict:
+        return judge(self.weights, Weights.of(job))
 
     def _has_new_plan(self, job: Job) -> bool:
         """Return whether this site continues `job` after a change of its plan, and so may have other settings.
 
         The generations are equal if the plan has changed twice since the site's checkpoint.
         """
-        position = self._position
-        return position.job_id == job.position.job_id and position.generation >= max(1, job.position.generation)
+        return self._is_in(job) and self._position.generation >= max(1, job.position.generation)
 
     def _has_newer_fellow(self, job: Job) -> bool:
         """Return whether a live site with the same settings holds more rounds, other than those of a finished job."""
@@ -283,11 +309,20 @@ class Admission:
         members = list(dict.fromkeys([*(() if job.attempt else settings.initial_sites), self._site, *job.members]))
         claimed = Job(
             settings_hash=settings.digest,
+            definition=settings.definition.id,
             position=position,
+            origin=job.origin if self._is_in(job) else self._origin,
             members=members,
             is_fixed=settings.is_fixed,
             lineage=f"{self._site} {position.round}",
         )
+        if job.has_progress and not self._is_in(job):
+            self.warn(
+                "replaced",
+                job.position.origin,
+                f"The job had begun anew, and reached round {job.position.round:,}. This site's state of round "
+                f"{position.round:,} replaces that.",
+            )
         if job.members:
             claimed = replace(claimed, round_trip=job.round_trip, connections=job.connections)
         if job.has_progress and position == job.position:
@@ -325,7 +360,7 @@ class Admission:
             is_certain = all(is_alive) if job.is_fixed else any(is_alive)
             return self._refuse(job, conflict) if conflict and is_certain else ("pending", "")
         is_current = self.may_enter(job, self._site)
-        is_newer = self._position.is_after(job.position)
+        is_newer = self._judge(job) == "replace"
         if is_ending and not (is_current or is_newer):
             return "outside", ""
         if obstacle := self._find_broken_link([member for member in job.members if member not in failed]):
@@ -348,34 +383,39 @@ class Admission:
     def _find_conflict(self, job: Job) -> str | None:
         """Return why this site does not fit `job`, or None if it does. The reason is "" until it is known."""
         settings = self._settings
-        if job.settings_hash != settings.digest:
-            published = self._client.get_shared_settings(job.settings_hash)
-            if published is None:
-                return "the job has other settings" if self._measure("unread", job.settings_hash) > 2 else ""
-            difference = settings.describe_difference(published)
-            if job.members and self._has_new_plan(job):
-                return f"{difference}. To change the plan, stop all sites, and resume each with the same options"
+        difference = self._compare_definition(job)
+        if difference is None:
+            is_lost = self._measure("unread", job.definition) > GRACE_TIMEOUTS * self._client.timeout
+            return "the coordinator does not have the job's definition. Restart it" if is_lost else ""
+        if difference and job.members and self._has_new_plan(job):
+            return f"{difference}. To change the plan, stop all sites, and resume this one first"
+        if difference:
             return difference
         if get_name(self._site) in map(get_name, job.members):
             return "a running site has the same name. Give each site a name of its own"
-        is_foreign = self._is_saved_state and self._position.job_id != job.position.job_id
-        if is_foreign and 0 < self._position.round <= job.position.round:
-            return (
-                f"it holds the state of another job, at round {self._position.round:,}, and the job here is at round "
-                f"{job.position.round:,}. Resume it at another coordinator, or join from a new directory"
-            )
+        if self._judge(job) == "refuse":
+            return describe_unrelated(self.weights, Weights.of(job))
         if len(job.members) >= settings.max_members:
             return f"the job has its {len(job.members)} sites, and its strategy cannot take more. Use diloco instead"
         return None
 
+    def _compare_definition(self, job: Job) -> str | None:
+        """Return how this site differs from the definition of `job`, "" if it does not, or None until that is read."""
+        occasion = (job.definition, bool(job.members))
+        if self._comparison[0] != occasion:
+            if (text := self._client.get_definition(job.definition)) is None:
+                return None
+            self._comparison = (occasion, self._settings.describe_difference(text, is_running=bool(job.members)))
+        return self._comparison[1]
+
     def _refuse(self, job: Job, problem: str) -> tuple[Place, str]:
         """Raise a `UsageError` for the `problem` that keeps this site out of `job`.
 
-        A site that has been training waits instead if a job with other settings has taken its coordinator.
+        A site that has been training waits instead if another job has taken its coordinator.
         """
-        is_taken = self._has_contributed and job.settings_hash != self._settings.digest
+        is_taken = self._has_contributed and (job.settings_hash != self._settings.digest or not self._is_in(job))
         if is_taken and self._measure("taken", job.settings_hash) < self._limit:
-            return "outside", f"the coordinator at {self._client.coordinator}, which a job with other settings uses"
+            return "outside", f"the coordinator at {self._client.coordinator}, which another job uses"
         trace(self._client.process, "is refused: %s", problem)
         raise UsageError(f"The site {get_name(self._site)} cannot join {self._client.coordinator}: {problem}.")
 
@@ -489,7 +529,8 @@ class Admission:
 
     def warn_untrained(self, reached: int) -> None:
         """Tell the user that this site has no trained state, and waits because the job has `reached` that round."""
-        text = f"The job has reached round {reached:,}, but this site's weights are untrained, so it waits."
+        lack = "from another start of it" if self._position.round else "untrained"
+        text = f"The job has reached round {reached:,}, but this site's weights are {lack}, so it waits."
         self.warn("untrained", reached, f"{text} Resume a site that has a checkpoint. {_NEW_JOB}.")
 
     def warn(self, topic: str, occasion: object, text: str) -> None:

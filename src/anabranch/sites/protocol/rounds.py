@@ -324,7 +324,7 @@ def _open_path(settings: SiteSettings, workers: Workers) -> tuple[BasePeers, Con
     """Begin to connect to the coordinator. Return the other sites, and a function that makes connections to them."""
     coordinator = settings.coordinator
     process = f"{settings.site}#{settings.site_rank}"
-    shared_settings = (settings.digest, settings.published)
+    shared_settings = (settings.definition.id, settings.published)
     if isinstance(coordinator, Relay):  # Only this path needs aiohttp.
         from anabranch.sites.transport.relay.client import RelayClient, RelayPeers
         from anabranch.sites.transport.relay.link import RelayConnections

@@ -35,7 +35,7 @@ class JobWatcher:
     def waiting_for(self) -> str:
         """A phrase for messages that names what blocks the site, such as the coordinator, or ""."""
         if self._client.is_unreachable:
-            return f"the coordinator at {self._client.coordinator}{self._describe_problem()}"
+            return describe_coordinator(self._client)
         return self._admission.waiting_for or self._missing
 
     @property
@@ -94,20 +94,29 @@ class JobWatcher:
 
     def check_timeout(self, seconds: float) -> None:
         """Raise an error if this site has waited too long. `seconds` is the time since the job last made progress."""
-        # A coordinator that has never answered is more likely a wrong address than an outage.
-        if self._client.job is None and seconds > min(self.limit, _FIRST_CONTACT_SECONDS):
-            raise CoordinatorSilent(
-                f"The coordinator at {self._client.coordinator} has not answered for {seconds:.0f} s"
-                f"{self._describe_problem()}. Start it with `anabranch coordinator`, check that this machine can reach "
-                "it, and use the address that it prints. That begins with https:// if it has keys."
-            )
-        if seconds > self.limit:
-            raise CommunicationError(
-                f"Waited {seconds:.0f} s for {self.waiting_for or 'the other sites'}. Start the missing sites or "
-                f"coordinator and restart this site, or set the environment variable {JOIN_SECONDS} to wait longer."
-            )
+        check_wait(self._client, seconds, self.limit, self.waiting_for or "the other sites")
 
-    def _describe_problem(self) -> str:
-        if self._client.problem:
-            return f" ({self._client.problem})"
-        return ""
+
+def check_wait(client: JobClient, seconds: float, limit: float, obstacle: str) -> None:
+    """Raise an error if a wait of some `seconds` for the `obstacle` is too long."""
+    # A coordinator that has never answered is more likely a wrong address than an outage.
+    if client.job is None and seconds > min(limit, _FIRST_CONTACT_SECONDS):
+        raise CoordinatorSilent(
+            f"The coordinator at {client.coordinator} has not answered for {seconds:.0f} s"
+            f"{_describe_problem(client)}. Start it with `anabranch coordinator`, check that this machine can reach "
+            "it, and use the address that it prints. That begins with https:// if it has keys."
+        )
+    if seconds > limit:
+        raise CommunicationError(
+            f"Waited {seconds:.0f} s for {obstacle}. Start the missing sites or "
+            f"coordinator and restart this site, or set the environment variable {JOIN_SECONDS} to wait longer."
+        )
+
+
+def describe_coordinator(client: JobClient) -> str:
+    """Return a phrase that names the coordinator of `client`, and why it cannot be reached, if that is known."""
+    return f"the coordinator at {client.coordinator}{_describe_problem(client)}"
+
+
+def _describe_problem(client: JobClient) -> str:
+    return f" ({client.problem})" if client.problem else ""

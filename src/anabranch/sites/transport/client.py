@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Concatenate, ParamSpec
 
+from anabranch.errors import UsageError
 from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
-from anabranch.sites.log.events import Event, identify_event
+from anabranch.sites.log.events import PROTOCOL, Event, identify_event
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched, read_heartbeat_seconds
 from anabranch.sites.log.job import Job, get_site, get_size
 from anabranch.sites.system import System, Workers
@@ -33,7 +34,7 @@ class JobClient(ABC):
     Background threads update the copy from the `coordinator`, and all other code reads what they have last seen.
     `process` is the ID under which the client sends heartbeats. It reads those that `list_watched` names.
     If `process` is empty, the client only observes, and reads all heartbeats.
-    `shared_settings` has the hash and the JSON text of the settings that must be equal on all sites.
+    `shared_settings` has the ID and the text of the site's `JobDefinition`.
 
     Attributes:
         job: The job as last read, or None before the first answer. Treat it as immutable.
@@ -70,8 +71,8 @@ class JobClient(ABC):
         self.problem = ""
         self._site = get_site(process)
         self._rank = get_rank(process)
-        self._own_settings = shared_settings
-        self._job_settings = dict[str, str]()
+        self._own_definition = dict([shared_settings] if shared_settings else [])
+        self._job_definition = dict[str, str]()
         self._lock = threading.Lock()
         self._changed = self.system.make_event()
         self._posted = dict[bytes, float]()
@@ -82,10 +83,14 @@ class JobClient(ABC):
 
     def close(self) -> None:
         """Stop sending heartbeats and reading the job. The other sites then continue without this one."""
-        self._workers.closed.set()
-        self._interrupt()
+        self.stop()
         self._workers.close(2)  # A thread that leaves torch while the interpreter exits would abort it.
         self.on_poll = None
+
+    def stop(self) -> None:
+        """Ask the background threads to end, without waiting for them. One of them may call this."""
+        self._workers.closed.set()
+        self._interrupt()
 
     @property
     def unreachable_seconds(self) -> float:
@@ -146,9 +151,24 @@ class JobClient(ABC):
     def refresh(self) -> None:  # noqa: B027
         """Ask the coordinator for new events now, unless it sends them by itself."""
 
-    def get_shared_settings(self, digest: str) -> str | None:
-        """Return the JSON text of the shared settings with the hash `digest`, or None if it has not been read yet."""
-        return self._job_settings.get(digest)
+    def get_definition(self, digest: str) -> str | None:
+        """Return the text of the `JobDefinition` with the ID `digest`, or None if it has not been read yet."""
+        return self._job_definition.get(digest) or self._own_definition.get(digest)
+
+    get_shared_settings = get_definition  # deprecated
+
+    def _list_definitions(self) -> list[tuple[str, str]]:
+        """Return the IDs and texts that a new connection brings, since a restarted coordinator has lost them."""
+        texts = self._job_definition | self._own_definition
+        return [(digest, "" if self._rank else text) for digest, text in texts.items()]  # One copy serves a site.
+
+    def _check_protocol(self, version: object) -> None:
+        """Raise a `UsageError` unless the coordinator's `version` of the protocol is this process's."""
+        if str(version) != str(PROTOCOL):
+            raise UsageError(
+                f"The coordinator at {self.coordinator} serves version {version} of the protocol, but this site speaks "
+                f"version {PROTOCOL}. Use the same release of Anabranch everywhere, and restart the coordinator."
+            )
 
     @abstractmethod
     def _queue(self, event: Event) -> None:

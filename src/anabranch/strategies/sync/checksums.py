@@ -9,11 +9,10 @@ from torch import Tensor
 
 from anabranch.sites import Layout
 
-HASH_MODULUS = (1 << 31) - 1
-"""The prime modulo which the results of `hash_by_position` add up."""
-
 _CHECKSUMS = 128  # They fit into the first packets of a connection that has been idle.
 _MAX_RUN = 1024  # weights per checksum in a sample
+_PROJECTIONS = 4
+_LARGEST = 1e30
 _PIECE = 1 << 22  # Converting more elements at once would need much memory.
 
 
@@ -61,11 +60,24 @@ def sum_weights(fragments: Sequence[Tensor], layout: Layout | None = None) -> li
     return sums
 
 
-def hash_by_position(x: Tensor, start: int) -> int:
-    """Return a hash of the elements of `x`, which begin at `start` in a larger tensor. Those of its parts add up."""
-    codes = x.detach().reshape(-1).view(torch.uint8)
-    digest = 0
-    for number, piece in enumerate(torch.split(codes, _PIECE)):
-        positions = torch.arange(len(piece), device=x.device) + (start * x.itemsize + number * _PIECE)
-        digest += int(((positions % HASH_MODULUS).square() % HASH_MODULUS + 1).mul_(piece).sum())
-    return digest % HASH_MODULUS
+def project_values(x: Tensor, first_row: int) -> Tensor:
+    """Return a few weighted sums of `x`, whose rows begin at `first_row` in a larger tensor. Those of its parts add up.
+
+    The weights look random, so the sums of two tensors differ by about the same fraction as the tensors do.
+    """
+    sums = torch.zeros(_PROJECTIONS, dtype=torch.float64, device="cpu")
+    if not x.numel():
+        return sums
+    x = x.detach().to_dense()
+    rows = (torch.view_as_real(x) if x.is_complex() else x).reshape(len(x) if x.dim() else 1, -1)
+    by_column = _make_factors(0, rows.shape[1])
+    for piece in torch.split(rows, max(1, _PIECE // max(rows.shape[1], _PROJECTIONS))):
+        values = piece.cpu().double().nan_to_num(0).clamp(-_LARGEST, _LARGEST)
+        sums += ((values @ by_column) * _make_factors(first_row + rows.shape[1], len(piece))).sum(0)
+        first_row += len(piece)
+    return sums
+
+
+def _make_factors(start: int, count: int) -> Tensor:
+    numbers = torch.arange(start * _PROJECTIONS, (start + count) * _PROJECTIONS, dtype=torch.float64, device="cpu")
+    return (numbers + 1).square().sin().view(count, _PROJECTIONS)

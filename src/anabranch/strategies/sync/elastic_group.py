@@ -18,12 +18,10 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.comm.staging import wrap_for_device
-from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import DivergedError
 from anabranch.sites import (
     CLOSING,
     ENDING,
-    HASH_BITS,
     REGULAR,
     Arrival,
     Hooks,
@@ -39,6 +37,7 @@ from anabranch.sites import (
     Route,
     State,
     StepClock,
+    hash_text,
 )
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
@@ -99,11 +98,19 @@ class ElasticGroup:
         self._left_out = 0  # rounds in a row
         self._expected_sample: tuple[Position | None, list[float]] = (None, [])
 
-    def attach(self, task: Any, roles: TensorRoles, shapes: Sequence[torch.Size], hooks: Hooks) -> None:
+    def attach(
+        self,
+        task: Any,
+        roles: TensorRoles,
+        shapes: Sequence[torch.Size],
+        hooks: Hooks,
+        base: str | Tensor | None = None,
+    ) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
 
         `roles` are those that its strategy will declare for the saved tensors. `shapes` are those of the parameters in
         the flat weights, before any sharding. `hooks` save the state while the site waits.
+        `base` is the trained model from which the state began: its hash, or its flat weights. Default: as before.
         """
         self._task = task
         self._phase = REGULAR
@@ -125,7 +132,9 @@ class ElasticGroup:
             x.nbytes for x in self._get_buffers()
         )
         position = Position(*self._position.flatten().tolist())
-        self.membership.attach_state(position, self._layout, 2 * own_bytes + _SLACK_BYTES, hooks)
+        if isinstance(base, Tensor):
+            base = self._identify_weights([base])
+        self.membership.attach_state(position, self._layout, 2 * own_bytes + _SLACK_BYTES, hooks, base)
 
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
@@ -293,18 +302,18 @@ class ElasticGroup:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        [digest] = self.membership.processes.max(
-            sum(hash_tensors(self._roles.list_global_weights(tensors))) % (1 << HASH_BITS)
-        )
-        return torch.tensor([[[self.membership.position.origin, steps, digest]]], device="cpu")
+        job_id = int(self._identify_weights(self._roles.list_global_weights(tensors)), 16)
+        return torch.tensor([[[job_id, steps, 0]]], device="cpu")
 
     def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
-        if MEMBERSHIP in tensors:
-            saved_round = int(tensors[MEMBERSHIP].flatten()[1])
-        else:
-            saved_round = steps if steps >= self._task.steps else 0
-        return self.membership.offer_state(saved_round)
+        return self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
+
+    def _identify_weights(self, fragments: Sequence[Tensor]) -> str:
+        """Return 12 hexadecimal digits for these weights, however a site shards them. Collective."""
+        sums = self._add_over_shards(*sample_weights(fragments, 0, self._layout)[0])
+        # The order of an addition changes only the last digits.
+        return self.membership.processes.broadcast_text(hash_text(" ".join(f"{x:z.5e}" for x in sums))[:12])
 
     def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
         """Return the received tensors, and this site's own for the rest."""

@@ -3,7 +3,17 @@
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from anabranch.sites import Coordinator, Membership, Position, Record, Relay, SiteProcesses, SiteSettings, make_token
+from anabranch.sites import (
+    Coordinator,
+    JobDefinition,
+    Membership,
+    Position,
+    Record,
+    Relay,
+    SiteProcesses,
+    SiteSettings,
+    make_token,
+)
 from anabranch.strategies.registry.declaration import exchange_of
 
 
@@ -23,7 +33,7 @@ def open_site(
     name: str,
     processes: SiteProcesses,
     strategy: Any,
-    shared_settings: Mapping[str, str],
+    definition: JobDefinition,
     *,
     min_sites: int | None,
     deadline: float | None,
@@ -31,10 +41,11 @@ def open_site(
     remedies: Mapping[str, str] | None = None,
     record: Callable[[Record], None] | None = None,
     launch: CommonLaunch | None = None,
+    may_start: bool = True,
 ) -> Membership:
     """Begin to connect the site `name`, which trains with `strategy`, and return its membership. Collective.
 
-    The caller must close the result. The order of the `shared_settings` is part of their hash. `record` is as in
+    The caller must close the result. `definition` describes the job as this site would start it. `record` is as in
     `Membership`, and `SiteSettings` describes the other arguments.
     """
     initial_sites = []
@@ -48,7 +59,7 @@ def open_site(
     settings = SiteSettings(
         coordinator,
         processes.make_site_id(name, token),
-        shared_settings,
+        definition.settings,
         min_sites or 1,
         deadline,
         is_fixed=exchange_of(strategy).sites == "fixed",
@@ -57,6 +68,10 @@ def open_site(
         initial_sites=initial_sites,
         address=address,
         remedies=remedies or {},
+        options=definition.options,
+        properties=definition.properties,
+        preparation=definition.preparation,
+        may_start=may_start,
     )
     # If this site starts the job, its token becomes the job's ID.
     return Membership(settings, Position(int(token, 16), 0, 0), processes, record)

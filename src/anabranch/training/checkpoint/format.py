@@ -20,6 +20,8 @@
     kept       True if `keep_every` has asked for it, so that newer checkpoints do not replace it.
     plan       The settings under which it was written, if the run's have changed since (`training/changes.py`).
     generation The least generation with which a site continues from it, if the run has returned to it.
+    job        Only for a site: the job's "definition", which has a format of its own, and the "base", a hash of the
+               trained model from which the job began.
 """
 
 import errno
@@ -131,6 +133,7 @@ def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
         operation = "renaming a directory"
         rename(first, second)
         sync_folder(directory.checkpoints)
+        is_new = False  # The run is about to use it, and a reader may already be listing it.
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise storage_error(directory.checkpoints, error) from error

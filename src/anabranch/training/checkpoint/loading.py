@@ -30,6 +30,7 @@ class Checkpoint:
         was_sharded: Whether workers that were sharded with FSDP wrote it. It then has no frozen parameters.
         plan: The settings under which it was written, if the run's have changed since.
         generation: The least generation with which a site continues from it.
+        job: A site's record of its job. It is empty in a checkpoint of release 0.4 or earlier.
     """
 
     number: int
@@ -40,6 +41,7 @@ class Checkpoint:
     was_sharded: bool = False
     plan: dict[str, Any] | None = None
     generation: int = 0
+    job: dict[str, Any] = field(default_factory=dict)
 
 
 def load_newest(
@@ -72,7 +74,7 @@ def load_newest(
     progress = Progress(**content["progress"])
     ended = progress.running.pop("ended", False)
     state = TaskState(tuple(progress.errors), progress.steps, tensors, ended, progress.running.pop("position", 0))
-    changes = content.get("plan"), content.get("generation", 0)
+    changes = content.get("plan"), content.get("generation", 0), content.get("job", {})
     return Checkpoint(
         int(newest.name), progress, model, state, content.get("omitted", {}), stored is not None, *changes
     )

@@ -97,6 +97,7 @@ class CheckpointManager:
 
     Attributes:
         restored: Checkpoint from which the run resumes, or None for a new run. Its model has what `get_model` returns.
+        describe_job: Function that returns the entry "job" of `state.json`, if the run is a site.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class CheckpointManager:
         keep_every: int | None = None,
     ) -> None:
         self._keep_every = keep_every
+        self.describe_job: Callable[[], dict[str, Any]] | None = None
         self.folder, self._get_model, self._interval = folder, get_model, interval
         self._sharding = sharding = sharding and replace(sharding, comm=get_untimed(sharding.comm))
         is_leader = rank == 0 and not (sharding and sharding.comm.rank)
@@ -247,6 +249,8 @@ class CheckpointManager:
             content["omitted"] = omitted
         if self._sharding:
             content["sharding"] = self._sharding.offsets.to_json()
+        if self.describe_job:
+            content["job"] = self.describe_job()
         return content
 
 

@@ -27,6 +27,7 @@ from anabranch.training.config.tables import (
     CUSTOM_TABLE,
     PRESETS,
     apply_tables,
+    list_file_options,
     load_preset,
     read_toml,
     with_model_defaults,
@@ -37,7 +38,7 @@ from anabranch.utils.command_line import CommandOption, Word, check_arguments, l
 from anabranch.utils.files import check_local_path
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import standardize_arguments, to_standard_name
+from anabranch.utils.option_names import standardize_arguments, to_standard_name, to_stored_name
 from anabranch.utils.type_hints import split_type
 
 
@@ -73,6 +74,8 @@ class TrainArguments(Arguments):
     It is implied when torchrun or Slurm restarts the command."""
     overwrite: tyro.conf.FlagCreatePairsOff[bool] = False
     """Replace the run in --out. Other files in that directory are kept."""
+    wait_for_job: tyro.conf.FlagCreatePairsOff[bool] = False
+    """As a site, wait until another has defined the job, and never start one. `anabranch join` implies it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -356,6 +359,18 @@ def _add_data_flag(arguments: list[str], words: Sequence[Word], command: str) ->
             "--test-data."
         )
     return [*(x for x in arguments[: word.index] if x != "--"), f"--data={word.text}", *arguments[word.index + 1 :]]
+
+
+def list_flags(arguments: Sequence[str]) -> set[str]:
+    """Return the stored names of the options in the command-line `arguments`."""
+    words = [word for word in _expand_strategy(standardize_arguments(arguments)) if word.startswith("--")]
+    return {to_stored_name(word[2:].partition("=")[0].replace("-", "_").removeprefix("no_")) for word in words}
+
+
+def list_named_options(arguments: Sequence[str], options: Arguments) -> set[str]:
+    """Return the options of a run that the `arguments` set, or their --config file. `options` is their parsed form."""
+    in_file = list_file_options(Path(options.config)) if options.config else set()
+    return (list_flags(arguments) | in_file) & GROUP_OF.keys()
 
 
 def find_values(arguments: Sequence[str], option: str) -> list[str]:

@@ -20,7 +20,7 @@ from anabranch.sites import (
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.registry.declaration import Capabilities, capabilities_of
-from anabranch.strategies.sync.shared_settings import describe_strategy
+from anabranch.strategies.sync.shared_settings import check_suits_sites, describe_strategy
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
@@ -53,18 +53,24 @@ MAX_THREADS = 1024  # With several thousand threads, thread creation fails and t
 _PATH_OPTIONS = ("data", "test_data", "tokenizer", "init_from", "token_file", "out")
 
 
-def check_before_launch(config: Config) -> None:
-    """Validate the options that do not depend on the dataset, before any rank is started."""
+def check_own_options(config: Config) -> None:
+    """Validate what no job can change, before a site asks its coordinator for the other options."""
     check_minimums(config)
     for name in _PATH_OPTIONS:
         check_local_path(str(config[name]), flag(name))
+    _check_site(config)
+
+
+def check_before_launch(config: Config) -> None:
+    """Validate the options that do not depend on the dataset, before any rank is started."""
+    check_own_options(config)
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
+    _check_join(config)
     _check_data_servers(config)
     _check_needs(config, "parameter server", "steps")
     if config.parallel.cut == "fsdp":
         _check_fsdp(config)
-    _check_join(config)
     _check_muon(config)
     _check_compile(config)
     if config.parallel.survive and config.layout.hosting:
@@ -344,6 +350,21 @@ def _check_compile(config: Config) -> None:
 
 
 def _check_join(config: Config) -> None:
+    """Reject a model or a strategy with which a site cannot start a job."""
+    _check_site(config)
+    parallel = config.parallel
+    if parallel.join is None:
+        return
+    if parallel.strategy == "allreduce":
+        check_fixed_options(parallel.min_replicas, parallel.deadline, parallel.join)
+    if config.model.description.kind == "dbn":
+        raise UsageError(
+            f"A DBN, which is the default model, cannot train across sites. To start a job, pass {flag('model')} with "
+            "another, such as gpt for a text. To wait for another site's job, use `anabranch join`."
+        )
+
+
+def _check_site(config: Config) -> None:
     """Reject options that do not suit a site of a job, or that only a site can use."""
     parallel, join = config.parallel, flag("join")
     if parallel.join is None:
@@ -359,8 +380,8 @@ def _check_join(config: Config) -> None:
     if parallel.site is None:
         raise UsageError(f"{join} needs a name for this site, which selects its data. Add {flag('site')}.")
     parse_site_part(parallel.site)
-    if parallel.strategy == "allreduce":
-        check_fixed_options(parallel.min_replicas, parallel.deadline, parallel.join)
+    if parallel.strategy in CATALOGUE:  # A parameter server would otherwise be blamed on the backend.
+        check_suits_sites(CATALOGUE[parallel.strategy].make(DEFAULT_RULE), "join")
     if parallel.workers > 1:
         raise UsageError(
             f"A site is one worker, but this one has {parallel.workers}. To divide its work among "
@@ -376,7 +397,6 @@ def _check_join(config: Config) -> None:
         flag("keep", "best"): training.keep == "best",
         flag("stop", "convergence"): training.stop == "convergence",
         flag("max_seconds"): config.run.max_seconds is not None,
-        "a DBN": config.model.description.kind == "dbn",
         "simulated workers": parallel.world == "simulated",
     }
     if conflict := next((name for name, applies in conflicts.items() if applies), None):

@@ -209,9 +209,10 @@ class _Processes:
     join: Annotated[str | None, tyro.conf.arg(metavar="ADDRESS")] = option(None, resumable=True)
     """Train as one site of a job whose sites start separately, and may fail and join.
     The address is that of `anabranch coordinator`: https://HOST:PORT, or HOST:PORT for one without keys.
-    A site is one worker, which --parallelism fsdp can shard."""
+    A site is one worker, which --parallelism fsdp can shard. It adopts the job's options that it is not given.
+    Default: the address in the token of --token-file."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = option(None, resumable=True, local=True)
-    """File with the token from `anabranch invite`, for --join https://HOST:PORT. Default: $ANABRANCH_TOKEN."""
+    """File with the token from `anabranch invite`, for a coordinator with keys. Default: $ANABRANCH_TOKEN."""
     site: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
     """Name of this site, for --join. It selects the order in which the site reads its data. Default: the token's.
     A name K/N, such as 0/3, reads only part K of N parts, so that sites with the same data repeat no example.

@@ -21,7 +21,7 @@ from anabranch.training.config.defaults import (
     default_batch_size,
 )
 from anabranch.training.config.schema import FineTuningOptions, KeepPolicy, StopRule, TrainingOptions, get_epoch_limit
-from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.fields import DefaultFloat, DefaultInt
 
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9
 
@@ -57,6 +57,7 @@ class PhaseOptions:
     warm_up_steps: int = 0
     eval_every: int | None = None
     beta2: float = BETA_2
+    epoch_steps: int | None = None
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
@@ -117,6 +118,8 @@ class PhaseOptions:
 
         The default momentum must have been filled in.
         """
+        if self.epoch_steps:
+            return self._count_in_steps(self.epoch_steps).rule
         momentum, early = _require_resolved(self.momentum), _require_resolved(self.early_momentum)
         has_steps = self.max_steps is not None or self.warm_up_steps
         return Rule(
@@ -142,6 +145,8 @@ class PhaseOptions:
 
         In DBN pretraining it applies to each layer.
         """
+        if self.epoch_steps:
+            return self._count_in_steps(self.epoch_steps).stopping
         if self.stop == "convergence" and (self.patience is not None or self.keep == "best"):
             raise UsageError(
                 f"{flag('stop', 'convergence')} monitors the training error, so it cannot be combined with "
@@ -151,6 +156,13 @@ class PhaseOptions:
         if self.max_steps is None and self.eval_every is None and not self.warm_up_steps:
             return self._make_criterion(self.epochs)
         return BySteps(self._make_criterion(sys.maxsize), self.epoch_limit, self.max_steps, self.eval_every)
+
+    def _count_in_steps(self, epoch_steps: int) -> "PhaseOptions":
+        """Return a copy whose length and warm-up are the steps of as many epochs of another site."""
+        steps = min(filter(None, [(self.epoch_limit or 0) * epoch_steps, self.max_steps]), default=0)
+        warm_up_steps = self.warm_up_steps or self.warm_up * epoch_steps
+        epochs = DefaultInt(self.epochs)  # It no longer limits the run.
+        return replace(self, epochs=epochs, max_steps=steps, warm_up=0, warm_up_steps=warm_up_steps, epoch_steps=None)
 
     def _make_criterion(self, limit: int) -> Stopping:
         if self.patience is not None:

@@ -222,6 +222,25 @@ def with_default_scale(config: Config) -> Config:
     return config.with_options(scale="standard")
 
 
+def get_defaults_mode(config: Config) -> str:
+    """Return "suited" or "plain", whichever the option `defaults` means for the training of `config`."""
+    return "suited" if _uses_heuristics(config, PhaseOptions.of(config.training)) else "plain"
+
+
+def resolve_epoch_steps(config: Config, examples: int) -> Config:
+    """Return `config` without the job's length of an epoch, if a site with that many `examples` has the same."""
+    training = config.training
+    if training.epoch_steps is None:
+        return config
+    numbers, parts = parse_site_part(config.parallel.site or "") or (range(1), 1)
+    own_steps = math.ceil(math.ceil(examples / parts) / max(1, PhaseOptions.of(training).batch * training.accumulate))
+    if len(numbers) == 1 and own_steps == training.epoch_steps:
+        return config.with_options(epoch_steps=None)
+    epochs = format_count(training.epochs, "epoch")
+    log_wrapped(f"This site has other data or batches than the first, and takes the steps of that site's {epochs}.")
+    return config
+
+
 def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
     """Return whether default hyperparameters are chosen by heuristics instead of being fixed values.
 

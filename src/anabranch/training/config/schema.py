@@ -119,13 +119,19 @@ class DataOptions:
     binarise: Annotated[Binary | None, tyro.conf.arg(metavar="{threshold,inverted,sampled}")] = None
     """Convert the scaled features to 0 or 1, as likelihood benchmarks do.
     threshold: round at 0.5. inverted: round at 0.5, then swap 0 and 1. sampled: draw each value once."""
-    classes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Number of classes. Default: inferred from the labels."""
+    classes: Annotated[int | str | None, tyro.conf.arg(metavar="INT|NAMES")] = None
+    """Number of classes, or their comma-separated names. Default: inferred from the labels.
+    The first site of a job must also list those that only other sites have."""
     augment: Annotated[str | None, tyro.conf.arg(metavar="TERMS")] = None
     """Randomly augment the training images in every epoch.
     Pass a preset (digits, photos) or comma-separated transforms.
     Maximum change in either direction: rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels).
     Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/reference/data.md."""
+
+    @property
+    def listed_classes(self) -> int | list[str] | None:
+        """The parsed `classes` option."""
+        return list(split_names(self.classes)) if isinstance(self.classes, str) else self.classes
 
     @cached_property
     def augmentation(self) -> Augmentation | None:
@@ -298,6 +304,8 @@ class TrainingOptions:
     """Device to train on.
     cuda: one GPU per process; simulated workers share one GPU.
     auto: cuda if torch finds a GPU, otherwise cpu."""
+    epoch_steps: tyro.conf.Suppress[int | None] = option(None, least=1)
+    """The steps in an epoch of a job's first site, if this site has another number. It takes as many steps in all."""
 
     @property
     def epoch_limit(self) -> int | None:

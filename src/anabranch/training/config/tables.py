@@ -6,6 +6,7 @@ from typing import Any
 
 from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, unknown_name
+from anabranch.sites import is_relay_address
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
 from anabranch.utils.fields import DefaultFalse, to_stored_options
@@ -102,6 +103,9 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         and path.with_name("environment.json").exists()
     ):
         tables["run"].pop("out", None)
+    parallel = tables.get("parallel")
+    if is_stored_run and not with_out and isinstance(parallel, dict) and is_relay_address(parallel.get("join")):
+        parallel.pop("site", None)  # The name came from that run's token.
     training = tables.get("training")
     if is_stored_run and with_out and isinstance(training, dict) and training.get("optimizer") == OPTIMIZER_FUNCTION:
         del training["optimizer"]
@@ -109,6 +113,12 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         unused = with_model_defaults(base, config.model.model).training.optimizer
         return config.with_options(optimizer=ReplacedOptimizer(unused))
     return apply_tables(base, tables, str(path))
+
+
+def list_file_options(path: Path) -> set[str]:
+    """Return the names of the options that the valid TOML file at `path` sets."""
+    tables = read_tables(path, "configuration")
+    return {name for group in GROUPS for name in to_stored_options(tables.get(group, {}))}
 
 
 def _used_gpu_processes(tables: dict[str, Any]) -> bool:

@@ -16,6 +16,7 @@ from anabranch.data import (
     Dataset,
     Examples,
     Fingerprint,
+    Preparation,
     compute_fingerprint,
     sources,
     with_validation_split,
@@ -42,28 +43,30 @@ from anabranch.utils.status import log_wrapped, logger
 load: Callable[..., Dataset] = cast(Any, sources.load).__wrapped__  # The wrapper would spell options as in Python.
 
 
-def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
+def load_data(config: Config, data_note: DataRecord | None = None, shared: Preparation | None = None) -> Dataset:
     """Load the dataset of `config`, log a description of it, and split off a validation set if one is needed.
 
-    When a run is resumed, `data_note` is the record of the data that it started with.
+    When a run is resumed, `data_note` is the record of the data that it started with. A new site passes the
+    preparation that is `shared` in its job.
     """
     if config.model.description.is_language_model:
         log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
-    load_with = partial(_load, data_note=data_note)
+    load_with = partial(_load, data_note=data_note, shared=data_note.shared_preparation if data_note else shared)
     with suggesting_language_model(config, config.data.data):
         dataset = match_model_width(load_with(config), config, load_with)
     log_dataset(dataset)
     return with_validation(dataset, config)
 
 
-def _load(config: Config, data_note: DataRecord | None) -> Dataset:
+def _load(config: Config, data_note: DataRecord | None, shared: Preparation | None) -> Dataset:
     options, held_out_fraction = config.data, config.monitored_fraction
     return load(
         options.data,
         **config.load_arguments,
         scale=options.scale,
-        classes=options.classes,
+        classes=options.listed_classes,
+        shared=shared,
         validation_fraction=0.0 if held_out_fraction else options.validation_fraction,
         dtype=config.training.feature_dtype,
         binarise=options.binarise,

@@ -160,13 +160,16 @@ _SPLITS = {
 _LISTED_UNUSED = 5  # Maximum number of unused files named in a note.
 
 
-def read_image_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_image_folder(
+    path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT, may_lack_classes: bool = False
+) -> Content:
     """Read a folder of images, labeling each image with the name of its subfolder.
 
     The images have shape [n, h, w] or [n, 3, h, w].
 
     Images are sorted by path. They have no labels if they are directly in the folder or all in one subfolder.
     Subfolders named `train` and `test` define the splits. `val` is used as the test set if there is no usable `test`.
+    With `may_lack_classes`, a single subfolder is a class too.
     """
     from anabranch.data.formats.images.decode import read_images  # Pillow is slow to import and rarely needed.
 
@@ -180,7 +183,7 @@ def read_image_folder(path: Path, labels: str | None = None, /, *, behavior: Beh
     test, notes = _select_test_set(train, splits)
     notes += _describe_unused(path, list(splits.values()) or [top], [*train.others, *(test.others if test else [])])
     x, decode_notes = read_images([*train.files, *(test.files if test else [])], path, behavior=behavior)
-    y = _class_labels(train, notes)
+    y = np.array(train.classes) if may_lack_classes and train.classes else _class_labels(train, notes)
     y_test = None if test is None or y is None else np.array(test.classes)
     n = len(train.files)
     content = Content(x[:n], y, x[n:] if test else None, y_test, images=True, notes=(*notes, *decode_notes))
@@ -281,7 +284,9 @@ _DATA_SUFFIXES = {".npy", ".npz", ".csv", ".tsv", ".mat", ".h5", ".hdf5", ".parq
 _LISTED_ARRAYS = 3
 
 
-def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_folder(
+    path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT, may_lack_classes: bool = False
+) -> Content:
     """Read the dataset in a folder or in one of its subfolders: IDX files, CIFAR batches or image files."""
     if not path.is_dir():
         raise UsageError(f"Folder {path} does not exist. Pass a folder with {_SUPPORTED_CONTENTS}.")
@@ -302,7 +307,7 @@ def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior 
         folder, read = datasets[0]
         return read(folder, labels)
     if has_images(path):
-        return read_image_folder(path, labels, behavior=behavior)
+        return read_image_folder(path, labels, behavior=behavior, may_lack_classes=may_lack_classes)
     raise _no_dataset_error(path)
 
 

@@ -5,7 +5,6 @@ of its own, and they are replaced when they are stuck.
 """
 
 import json
-import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,13 +16,14 @@ from typing import Any, TypeVar, cast
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.sites.log.events import Event, Hello, encode, identify_site_event
+from anabranch.sites.log.events import PROTOCOL, Event, Hello, encode, identify_site_event
 from anabranch.sites.log.heartbeats import BEAT_SECONDS, Heartbeat, SiteStatus, list_watched
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS as HEARTBEAT_SECONDS
 from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import Status
 from anabranch.sites.system import System
 from anabranch.sites.transport.client import IDLE_SECONDS, JobClient
+from anabranch.sites.transport.direct.handshake import NeedsTls, check_port, reserve_store
 from anabranch.utils.formatting import describe_socket_error
 from anabranch.utils.torch_compat import hide_native_warnings
 
@@ -33,7 +33,7 @@ OLDER_SITES = "Sites of an earlier release of Anabranch use this coordinator. Th
 """The warning for a store in which `StoreClient.has_older_sites`."""
 
 _PREFIX = "anabranch sites 1"
-_LOG = "log 2"  # The number is the version of the protocol.
+_LOG = f"log {PROTOCOL}"
 _OLDER_LOG = "log"
 _STATUS = "status"
 _NO_VALUE = b"?"
@@ -77,9 +77,9 @@ class Coordinator:
 
     def connect(self, timeout: float) -> Store:
         """Return a new client of the store. Raise `OSError` or `RuntimeError` if it cannot be reached."""
-        if self.host:  # torch would print a long warning for each failed try.
-            socket.create_connection((self.host, self.port), timeout).close()
-            hide_native_warnings()  # It would also print a stack trace for each lost connection.
+        if self.host:
+            check_port(self.host, self.port, timeout)
+            hide_native_warnings()  # torch would print a stack trace for each lost connection.
         if self.store is None or isinstance(self.store, TCPStore):
             return PrefixStore(_PREFIX, TCPStore(self.host, self.port, timeout=timedelta(seconds=timeout)))
         return PrefixStore(_PREFIX, cast(Any, self.store).clone())
@@ -97,6 +97,10 @@ class Coordinator:
             f"Cannot reach the coordinator at {self}: {cause}. Check that it runs, and use the address that it prints. "
             "That begins with https:// if it has keys."
         )
+
+    def reserve(self) -> None:
+        """Keep sites with another version of the protocol out of the store that this process hosts."""
+        reserve_store(PrefixStore(_PREFIX, cast(Store, self.store)))
 
     def publish_status(self, status: Status) -> None:
         """Put the job's `status` into the store that this process hosts, for `read_status`."""
@@ -208,7 +212,13 @@ class StoreClient(JobClient):
                 store = self.coordinator.connect(min(self.timeout / 2 + 0.5, 5.0))
                 if is_current():
                     loop(store, is_current)
-            except (OSError, RuntimeError):
+            except (OSError, RuntimeError) as error:
+                if isinstance(error, NeedsTls) and self.job is None:
+                    raise UsageError(
+                        f"The coordinator at {self.coordinator} has keys. Join it at https://{self.coordinator}, with "
+                        "a token from `anabranch invite`."
+                    ) from None
+                self.problem = describe_socket_error(error) if isinstance(error, OSError) else "the connection was lost"
                 self._workers.closed.wait(2 * BEAT_SECONDS)
 
     def _write(self, store: Store, is_current: Callable[[], bool]) -> None:
@@ -218,8 +228,9 @@ class StoreClient(JobClient):
         """
         self._connection += 1
         connection = self._connection
-        if self._own_settings and self._rank == 0:
-            store.set(f"settings {self._own_settings[0]}", self._own_settings[1])
+        for digest, text in self._list_definitions():
+            if text:
+                store.set(f"definition {digest}", text)
         self._forget_posts()
         beat_at = -BEAT_SECONDS
         while is_current():
@@ -245,6 +256,8 @@ class StoreClient(JobClient):
                     store.delete_key(item.key)
 
     def _read_log(self, store: Store, is_current: Callable[[], bool]) -> None:
+        if self.process and self.job is None:
+            self._check_protocol(reserve_store(store))
         log = _NO_VALUE
         job = None
         pause = _FIRST_POLL_SECONDS
@@ -259,6 +272,7 @@ class StoreClient(JobClient):
             if not is_current():
                 return
             self._note_answer(began)
+            self.problem = ""
             if job is None or answer != log:
                 job = Job.from_log(answer[len(log) :], job) if answer.startswith(log) else Job.from_log(answer)
                 log = answer
@@ -275,7 +289,7 @@ class StoreClient(JobClient):
         while not self._workers.closed.wait(BEAT_SECONDS) and is_current():
             if (job := self.job) is None:
                 continue
-            self._read_settings(store, job.settings_hash)
+            self._read_definition(store, job.definition)
             listed = list_watched(self.process, [*job.roster])
             present = _find_present(store, listed, present)
             values = store.multi_get([f"heartbeat {each}" for each in present]) if present else []
@@ -286,10 +300,9 @@ class StoreClient(JobClient):
             if polls % _POLLS_PER_CLEANUP == 2:
                 self._clean_up(store)
 
-    def _read_settings(self, store: Store, digest: str) -> None:
-        is_own = self._own_settings is not None and digest == self._own_settings[0]
-        if digest and not is_own and digest not in self._job_settings and store.check([f"settings {digest}"]):
-            self._job_settings = {digest: store.get(f"settings {digest}").decode(errors="replace")}
+    def _read_definition(self, store: Store, digest: str) -> None:
+        if digest and self.get_definition(digest) is None and store.check([f"definition {digest}"]):
+            self._job_definition = {digest: store.get(f"definition {digest}").decode(errors="replace")}
 
     def _update_heartbeats(self, job: Job, values: dict[str, bytes]) -> None:
         statuses = {}

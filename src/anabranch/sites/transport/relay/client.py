@@ -12,7 +12,7 @@ from aiohttp import ClientWebSocketResponse, WSMsgType
 
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.events import Event
+from anabranch.sites.log.events import PROTOCOL, Event
 from anabranch.sites.log.heartbeats import BEAT_SECONDS, SiteStatus
 from anabranch.sites.log.job import get_name, parse_job
 from anabranch.sites.transport.base import BasePeers
@@ -171,10 +171,8 @@ class RelayClient(JobClient):
 
         beat_at = -BEAT_SECONDS
         with suppress(ConnectionError):
-            if self._own_settings and self._rank == 0:
-                settings = {"type": "settings", "digest": self._own_settings[0], "text": self._own_settings[1]}
-                if len(json.dumps(settings)) <= messages.MAX_TEXT_BYTES:  # They only explain a refusal.
-                    await send(settings)
+            for digest, text in self._list_definitions():
+                await send({"type": "settings", "protocol": PROTOCOL, "digest": digest, "text": text})
             while not self._is_closing.is_set():
                 self._has_mail.clear()
                 if (now := self.system.now()) - beat_at >= BEAT_SECONDS / 2:
@@ -194,8 +192,9 @@ class RelayClient(JobClient):
                 self._note_answer(answer["echo"])
                 self.problem = ""
             if "settings" in answer:
-                self._job_settings = dict([answer["settings"]])
+                self._job_definition = dict([answer["settings"]])
             if "job" in answer:
+                self._check_protocol(answer.get("protocol", 2))
                 self._set_job(parse_job(answer["job"]))
             if "beats" in answer and self.job:
                 self.absent = answer["absent"]

@@ -11,6 +11,7 @@ from typing import Any
 
 from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
 from anabranch.sites.log.events import (
+    PROTOCOL,
     Admit,
     Claim,
     Drop,
@@ -24,14 +25,14 @@ from anabranch.sites.log.events import (
 )
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus, get_rank, list_watched
 from anabranch.sites.log.job import Job, get_site, make_token
-from anabranch.sites.transport.relay.messages import MAX_TEXT_BYTES, Malformed, parse_message
+from anabranch.sites.transport.relay.messages import Malformed, parse_message
 
 EXITED = "its process exited"
 
 _RELAY = "relay"  # in place of the ID of a process
 
 # With this limit on what sites can add to a job, it stays so small that they can restore it in one message.
-_MAX_JOB_BYTES = MAX_TEXT_BYTES // 4
+_MAX_JOB_BYTES = 256 << 10
 _GROWING = (Claim, Enter, Admit, Request)
 _MAX_TALLIES = 16
 _ABSENT_SECONDS = 3.0  # after which a site without a connection is forgotten, unless it is a member
@@ -45,16 +46,17 @@ class Session:
     Attributes:
         wake: Function that makes the server send the result of `Hub.make_answer`.
         abort: Function that closes the connection.
-        settings: The hash and the text of the shared settings that the process has sent.
+        definitions: The texts that the process has sent, by ID: its own definition, and that of the job. Only a
+            site's first process sends more than the IDs.
         asked_at: The process's own time in its last heartbeat, until that has been answered.
         sent_job: The job that the process knows, or None before the first answer.
-        sent_digest: The hash of the job's settings, once the process has their text.
+        sent_digest: The ID of the job's definition, once the process has its text.
     """
 
     process: str
     wake: Callable[[], None]
     abort: Callable[[], None]
-    settings: tuple[str, str] = ("", "")
+    definitions: dict[str, str] = field(default_factory=dict)
     asked_at: float | None = None
     sent_job: Job | None = None
     sent_digest: str = ""
@@ -92,7 +94,7 @@ class Hub:
         self._sites: dict[str, _Site] = {}
         # The statuses as they were sent, so that sites of a later release get fields that this one does not know.
         self._beats: dict[str, object] = {}
-        self._settings = ("", "")
+        self._definitions = dict[str, str]()
         self._ticked_at = time.monotonic()
 
     def connect(self, session: Session) -> None:
@@ -106,7 +108,7 @@ class Hub:
     def disconnect(self, session: Session) -> None:
         """Remove a `session` whose connection has ended. Its process may still connect again."""
         if self._sessions.get(session.process) is session:
-            self._find_settings()  # This may be the last session that has them.
+            self.find_definition()  # This may be the last session that has it.
             del self._sessions[session.process]
 
     def receive(self, session: Session, text: str) -> bool:
@@ -133,7 +135,7 @@ class Hub:
             if self._count(event, session.process) >= message["size"]:
                 self._apply(event)
         elif message["type"] == "settings":
-            session.settings = (message["digest"], message["text"])
+            session.definitions = dict([*list(session.definitions.items())[-1:], (message["digest"], message["text"])])
         else:
             self._sites[site].ending = EXITED
         return bool(message["type"] != "bye")
@@ -147,10 +149,11 @@ class Hub:
         if session.sent_job is not job:
             session.sent_job = job
             answer["job"] = job.to_json()
-        if session.sent_digest != job.settings_hash != session.settings[0] and (settings := self._find_settings()):
-            session.sent_digest = job.settings_hash
-            if get_rank(session.process) == 0 or self._get_digest(session.process) != job.settings_hash:
-                answer["settings"] = settings
+            answer["protocol"] = PROTOCOL
+        if session.sent_digest != job.definition and (text := self.find_definition()):
+            session.sent_digest = job.definition
+            if job.definition not in session.definitions:
+                answer["settings"] = (job.definition, text)
         if session.asked_at is not None:
             sites = list(dict.fromkeys([*job.roster, *job.members]))
             # A process that has not been here since a restart is not absent, and gets its whole timeout to return.
@@ -195,6 +198,15 @@ class Hub:
         """
         return [site for site in self.job.members if self._has_departed(site)]
 
+    def find_definition(self) -> str | None:
+        """Return the text of the job's definition, if any process has sent it."""
+        digest = self.job.definition
+        for texts in (self._definitions, *(session.definitions for session in self._sessions.values())):
+            if texts.get(digest):
+                self._definitions = {digest: texts[digest]}  # It must outlast the job's sites.
+                return texts[digest]
+        return None
+
     def _has_departed(self, site: str) -> bool:
         if self._sites.get(site, _Site()).ending:
             return True
@@ -209,17 +221,6 @@ class Hub:
         if f"{site}#0" not in self._sessions:
             return heartbeat.silence > _ABSENT_SECONDS
         return heartbeat.silence > max(_SILENT_SECONDS, heartbeat.status.timeout or 0)
-
-    def _get_digest(self, process: str) -> str | None:
-        return self.heartbeats[process].status.settings
-
-    def _find_settings(self) -> tuple[str, str] | None:
-        """Return the hash and the text of the job's shared settings, if any process has sent them."""
-        for settings in (self._settings, *(session.settings for session in self._sessions.values())):
-            if settings[0] == self.job.settings_hash:
-                self._settings = settings  # They must outlast the job's sites.
-                return settings
-        return None
 
     def _count(self, event: Event, process: str) -> int:
         """Add `process` to those of its site that have sent `event`, and return their number."""

@@ -4,7 +4,7 @@ A control connection carries JSON text. A site sends objects with one of these "
 
     beat       its "status", which includes the "time" that the answer echoes
     event      an "event" of log/events.py, which takes effect once "size" processes of the site have sent it
-    settings   the "digest" and the "text" of its shared settings
+    settings   the "digest" and the "text" of a job's definition, and its version of the "protocol"
     bye        nothing: the process leaves
 
 The relay answers each beat with the other sites' beats, and sends the job whenever that changes. A lane carries binary
@@ -18,7 +18,7 @@ from functools import cache
 from types import UnionType
 from typing import Any, ClassVar, NamedTuple, get_args, get_origin, get_type_hints
 
-from anabranch.sites.log.events import SITE_EVENTS, JobJson
+from anabranch.sites.log.events import PROTOCOL, SITE_EVENTS, JobJson
 from anabranch.sites.log.job import MAX_SITE_SIZE, SITE_NAME, Job
 
 CONTROL_PATH = "/v1/control"
@@ -40,8 +40,8 @@ REFUSALS = {
     "stale": "the members of the job have changed",
 }
 
-MAX_TEXT_BYTES = 1 << 20
-"""The size of the largest message on a control connection."""
+MAX_TEXT_BYTES = 4 << 20
+"""The size of the largest message on a control connection, which is one with a definition."""
 
 MAX_STATUS_BYTES = 4 << 10
 MAX_PART_BYTES = 256 << 10
@@ -117,6 +117,8 @@ def parse_message(text: str) -> dict[str, Any]:
             content: Any = fields
             is_valid = 1 <= size <= MAX_SITE_SIZE and _has_fields(content, _get_fields(_SITE_EVENTS[kind]))
         case {"type": "settings", "digest": digest, "text": str()}:
+            if message.get("protocol") != PROTOCOL:
+                raise Malformed(f"another version of the protocol than {PROTOCOL}")
             is_valid = _fits(digest, str)
         case {"type": "bye"}:
             is_valid = True

@@ -7,7 +7,15 @@ from html import escape
 from typing import Any
 
 from anabranch.sites.log.pace import describe_batches
-from anabranch.sites.monitoring.monitor import LOST, WITHOUT_TOKEN, Status, format_drop, format_title, tabulate_sites
+from anabranch.sites.monitoring.monitor import (
+    LOST,
+    WITHOUT_TOKEN,
+    Status,
+    format_drop,
+    format_title,
+    list_options,
+    tabulate_sites,
+)
 from anabranch.utils.formatting import capitalize_first, escape_unprintable, format_bytes
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
@@ -26,6 +34,7 @@ h1 { font-size: 1.5rem; margin: 0; } h2 { font-size: 1.1rem; margin: 2rem 0 .5re
 table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
 th, td { padding: .3rem .6rem; border-bottom: 1px solid #8884; text-align: right; white-space: nowrap; }
 th:is(:first-child, :last-child), td:is(:first-child, :last-child) { text-align: left; }
+code { display: inline-block; margin-right: .6rem; overflow-wrap: anywhere; }
 li { overflow-wrap: anywhere; } svg { width: 100%; } svg text { fill: currentColor; font-size: 12px; }
 """
 _LEGEND = (
@@ -58,6 +67,7 @@ def render_page(status: Status) -> str:
 <a href="status.json">JSON</a> · <a href="metrics">metrics</a></p>
 <h2>Sites</h2>{_render_sites(status)}
 <h2>Training loss by round</h2>{_render_chart(status["losses"])}
+<h2>Options of the job</h2>{_render_options(status)}
 <h2>When sites were dropped</h2>{f"<ul>{drops}</ul>" if drops else '<p class="note">No site has been dropped.</p>'}
 </body></html>
 """
@@ -81,6 +91,11 @@ def _render_sites(status: Status) -> str:
         lines.append(start + "".join(f"<td>{_to_html(cell)}</td>" for cell in row) + "</tr>")
     advice = _to_html(describe_batches(status["balanced_batches"]))
     return f'<div class="scroll"><table>{"".join(lines)}</table></div>{_LEGEND}{advice and f"<p>{advice}</p>"}'
+
+
+def _render_options(status: Status) -> str:
+    options = " ".join(f"<code>{_to_html(option)}</code>" for option in list_options(status))
+    return f"<p>{options}</p>" if options else '<p class="note">No site has defined the job.</p>'
 
 
 def _choose_step(span: float) -> float:

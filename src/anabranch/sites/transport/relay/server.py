@@ -130,7 +130,9 @@ class RelayServer:
         figures = {"connections": len(self._guests), "relayed_bytes": self._switch.relayed_bytes}
         relay = figures | {"refusals": dict(self._refusals)}
         hub = self._hub
-        return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed()) | {"relay": relay}
+        return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed(), hub.find_definition()) | {
+            "relay": relay
+        }
 
     def _follow(self, job: Job) -> None:
         self._monitor.follow(job)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from anabranch.errors import TOKEN_PREFIX, UsageError, flag
+from anabranch.errors import ANY_TOKEN_PREFIX, TOKEN_PREFIX, UsageError, flag
 from anabranch.sites.log.job import SITE_NAME
 from anabranch.utils.notices import notice
 
@@ -17,7 +17,8 @@ TOKEN = "ANABRANCH_TOKEN"
 
 SECRET_BYTES = 32
 
-_FORM = re.compile(rf"{re.escape(TOKEN_PREFIX)}([\w-]+)\.([\w-]{{43}})\.([\w-]{{43}})", re.ASCII)
+_ADDRESSED_PREFIX = "anabranch2."
+_FORM = re.compile(r"anabranch(?:1|2\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
 _MAX_FILE_BYTES = 4096
 _SCHEME = "https://"
 
@@ -30,25 +31,34 @@ class Token:
         name: The name of the site, or of the reader.
         fingerprint: The SHA-256 hash of the coordinator's certificate, which is checked before the secret is sent.
         secret: The random text by which the coordinator knows the token.
+        address: The coordinator's address, https://HOST:PORT. A token of version 1 has none.
     """
 
     name: str
     fingerprint: bytes
     secret: str = field(repr=False)
+    address: str | None = None
 
     @classmethod
     def parse(cls, text: str, source: str) -> "Token":
         """Return the token that `reveal` has written as `text`. An error names its `source`, but never quotes it."""
         if match := _FORM.fullmatch(text.strip()):
-            with suppress(ValueError):
-                if SITE_NAME.fullmatch(name := _decode(match[1]).decode()):
-                    return cls(name, _decode(match[2]), match[3])
-        problem = "holds a damaged or incomplete token" if TOKEN_PREFIX in text else "holds no token"
+            with suppress(ValueError, UsageError):
+                address = match[1] and normalize_relay_address(_decode(match[1]).decode())
+                if SITE_NAME.fullmatch(name := _decode(match[2]).decode()):
+                    return cls(name, _decode(match[3]), match[4], address)
+        prefix = ANY_TOKEN_PREFIX.search(text)
+        if prefix and prefix[0] not in (TOKEN_PREFIX, _ADDRESSED_PREFIX):
+            raise UsageError(f"{source} holds a token of a newer release. Use the coordinator's release of Anabranch.")
+        problem = "holds a damaged or incomplete token" if prefix else "holds no token"
         raise UsageError(f"{source} {problem}. It needs the one line that `anabranch invite` prints.")
 
     def reveal(self) -> str:
         """Return the token as one line of ASCII text, which includes the secret."""
-        return f"{TOKEN_PREFIX}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
+        prefix = TOKEN_PREFIX
+        if self.address:
+            prefix = f"{_ADDRESSED_PREFIX}{encode_bytes(self.address.removeprefix(_SCHEME).encode())}."
+        return f"{prefix}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
 
 
 @dataclass(frozen=True)
@@ -91,6 +101,31 @@ def parse_relay_address(address: str) -> tuple[str, int]:
     )
 
 
+def normalize_relay_address(address: str) -> str:
+    """Return "https://HOST:PORT" for that or for "HOST:PORT", or raise a `UsageError`."""
+    host, port = parse_relay_address(address if is_relay_address(address) else f"{_SCHEME}{address}")
+    return f"{_SCHEME}{format_host(host)}:{port}"
+
+
+def read_token(*, token_file: str | None = None, token: str | None = None) -> Token | None:
+    """Return `token`, or the one in `token_file`, or else that in the environment variable, if there is one."""
+    if token is not None:
+        return Token.parse(str(token), "The argument token")
+    if token_file is not None:
+        return Token.parse(_read_token_file(Path(token_file)), f"The file {token_file}")
+    if text := os.environ.get(TOKEN):
+        return Token.parse(text, f"The environment variable {TOKEN}")
+    return None
+
+
+def find_token_address(*, token_file: str | None = None, token: str | None = None) -> str | None:
+    """Return the coordinator's address in the token that `read_token` finds, or None if it has none."""
+    if token is not None and _ADDRESSED_PREFIX not in str(token):
+        return None
+    own_token = read_token(token_file=token_file, token=token)
+    return own_token.address if own_token else None
+
+
 def find_relay(address: object, *, token_file: str | None = None, token: str | None = None) -> Relay | None:
     """Return the relay at `address`, or None if that is not an https:// address.
 
@@ -104,12 +139,8 @@ def find_relay(address: object, *, token_file: str | None = None, token: str | N
             )
         return None
     host, port = parse_relay_address(str(address))
-    if token is not None:
-        return Relay(host, port, Token.parse(str(token), "The argument token"))
-    if token_file is not None:
-        return Relay(host, port, Token.parse(_read_token_file(Path(token_file)), f"The file {token_file}"))
-    if text := os.environ.get(TOKEN):
-        return Relay(host, port, Token.parse(text, f"The environment variable {TOKEN}"))
+    if own_token := read_token(token_file=token_file, token=token):
+        return Relay(host, port, own_token)
     raise UsageError(
         f"The coordinator at {address} needs a token. Make one there with `anabranch invite NAME --keys DIR`, and pass "
         f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file to fit or token to "
@@ -142,7 +173,7 @@ def _decode(text: str) -> bytes:
 
 
 def _read_token_file(path: Path) -> str:
-    if TOKEN_PREFIX in path.name and not path.is_file():
+    if ANY_TOKEN_PREFIX.search(path.name) and not path.is_file():
         raise UsageError(f"{flag('token_file')} takes the name of a file, and not the token. Save that in a file.")
     try:
         with path.expanduser().open("rb") as file:

@@ -1,0 +1,80 @@
+"""Whose weights a job continues from, if a site brings others.
+
+Within one job, the later state wins. Weights of different jobs are unrelated, and only these may give way:
+
+    weights                                         give way to
+    random, before the first round                  any
+    of a trained model, before the first round      those that began from the same model
+    of a job that has run since it began anew       the same, if those have more rounds
+
+The last are what a job has after its coordinator and all its sites were lost, and one without a checkpoint returned
+first. Weights that have been resumed from a checkpoint give way only to a later state of their own job.
+"""
+
+from typing import Literal, NamedTuple
+
+from anabranch.errors import flag
+from anabranch.sites.log.job import Job, Origin, Position
+
+UNKNOWN_MODEL = "unknown"
+"""The `Origin.base` of a checkpoint that began from a trained model, but does not say from which."""
+
+Verdict = Literal["follow", "replace", "refuse"]
+
+
+class Weights(NamedTuple):
+    """The identity of the weights of a site or a job."""
+
+    position: Position
+    origin: Origin
+
+    @classmethod
+    def of(cls, job: Job) -> "Weights":
+        """Return the identity of the weights that the members of `job` hold."""
+        return cls(job.position, job.origin)
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether anything would be lost with them."""
+        return self.position.round > 0 or bool(self.origin.base)
+
+    def describe(self) -> str:
+        """Return a phrase such as "round 12 of a job that began from random weights"."""
+        base = f"the trained model {self.origin.base}" if self.origin.base else "random weights"
+        return f"round {self.position.round:,} of a job that began from {base}" if self.position.round else base
+
+
+def judge(site: Weights, job: Weights) -> Verdict:
+    """Return whether a `site` takes the weights of a `job`, replaces them with its own, or must stay out."""
+    if site.position.job_id == job.position.job_id:
+        return "replace" if site.position.is_after(job.position) else "follow"
+    if _rank(site) > _rank(job) and _may_give_way(job, site):
+        return "replace"
+    return "follow" if _may_give_way(site, job) else "refuse"
+
+
+def describe_unrelated(site: Weights, job: Weights) -> str:
+    """Return why a `site` that `judge` has refused must stay out of `job`, and what to do."""
+    comparison = f"It has {site.describe()}, and the coordinator has {job.describe()}"
+    if site.position.round:
+        return (
+            f"it holds the state of another job. {comparison}. Resume it at another coordinator, or join from a new "
+            "directory and without a saved state"
+        )
+    return (
+        f"its trained weights would be lost. {comparison}. To train them, start a new job at another coordinator. To "
+        f"take the job's, use the job's model without {flag('init_from')}"
+    )
+
+
+def _rank(weights: Weights) -> tuple[int, bool, bool]:
+    return weights.position.round, bool(weights.origin.base), weights.origin.is_resumed
+
+
+def _may_give_way(loser: Weights, winner: Weights) -> bool:
+    bases = (loser.origin.base, winner.origin.base)
+    has_same_base = bases[0] == bases[1] or (all(bases) and UNKNOWN_MODEL in bases)
+    if loser.origin.base and not has_same_base:
+        return False
+    rounds = loser.position.round
+    return rounds == 0 or (not loser.origin.is_resumed and winner.position.round >= rounds)

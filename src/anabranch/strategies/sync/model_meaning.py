@@ -1,0 +1,108 @@
+"""What gives a module's trained weights their meaning, beyond their shapes: its frozen values and its configuration.
+
+Sites compare these as the `properties` of a `JobDefinition`. Wrappers, paths, versions and rounding do not count.
+"""
+
+import json
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from anabranch.comm.base import Op
+from anabranch.sites import Property, shorten
+from anabranch.strategies.sync.checksums import project_values
+from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
+
+_MAX_FROZEN = 5000
+_MAX_FIELDS = 500
+# These say how a model was stored, initialized or regularized, or what it returns. A Trainer sets some by itself.
+_IGNORED_FIELD = re.compile(
+    r"_.*|.*(_version|_path|dtype|dropout.*|pdrop|layerdrop|_token_id)|output_.*|return_dict.*|architectures|auto_map"
+    r"|use_cache|initializer_.*|init_std|label2id|problem_type|gradient_checkpointing|task_specific_params"
+    r"|chunk_size_feed_forward|finetuning_task"
+)
+_ADAPTER_FIELDS = ("lora_alpha", "use_rslora", "alpha_pattern")
+
+
+def list_parameters(module: nn.Module) -> dict[str, Any]:
+    """Return the parameters of `module`, by the names that they have without DDP, compilation or recomputation."""
+    kinds = (DistributedDataParallel, nn.DataParallel)
+    wrappers = [f"{path}.".lstrip(".") for path, part in module.named_modules() if isinstance(part, kinds)]
+
+    def unwrap(name: str) -> str:
+        for path in reversed(wrappers):
+            if name.startswith(f"{path}module."):
+                name = path + name.removeprefix(f"{path}module.")
+        return remove_wrapper_names(name)
+
+    return {unwrap(name): parameter for name, parameter in module.named_parameters()}
+
+
+def is_divided_by_rows(module: nn.Module) -> bool:
+    """Return whether all parameters of `module` are sharded as `fully_shard` does it on one mesh, or none is."""
+    parameters: list[Any] = list(module.parameters())
+    if not any(map(is_dtensor, parameters)):
+        return True
+    meshes = {p.device_mesh if is_dtensor(p) else None for p in parameters}
+    return len(meshes) == 1 and all(list(map(str, p.placements)) == ["S(0)"] for p in parameters)
+
+
+def describe_meaning(module: nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, Property]:
+    """Return the properties of `module`. `reduce` works over the site's processes. Collective."""
+    fields = list(_list_configuration(module))[:_MAX_FIELDS]
+    return {shorten(name): value for name, value in (*fields, *_describe_frozen(module, reduce).items())}
+
+
+def _describe_frozen(module: nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, Property]:
+    # PEFT trains a copy of a new head. It keeps the random original, but does not use it.
+    used = {name: p for name, p in list_parameters(module).items() if "original_module" not in name.split(".")}
+    frozen = {name: p for name, p in used.items() if not (p.requires_grad or p.is_meta)}
+    if not frozen:
+        return {}
+    is_by_rows = is_divided_by_rows(module)
+    projections = []
+    for p in frozen.values():
+        first_row = 0
+        if is_dtensor(p) and is_by_rows:
+            first_row = math.ceil(len(p) / p.device_mesh.size()) * p.device_mesh.get_local_rank()
+        projections.append(project_values(to_local(p), first_row))
+    sums = torch.stack(projections)
+    if any(map(is_dtensor, frozen.values())):
+        reduce(sums, "sum")
+    names = [f"the frozen parameter {name}" for name in frozen]
+    properties: dict[str, Property] = dict(zip(names, sums[:_MAX_FROZEN].tolist(), strict=False))
+    if len(names) > _MAX_FROZEN:
+        properties[f"{names[_MAX_FROZEN]} or a later one"] = sums[_MAX_FROZEN:].sum(0).tolist()
+    return properties
+
+
+def _list_configuration(module: nn.Module) -> Iterator[tuple[str, Property]]:
+    """Yield the fields of the outermost configuration of transformers in `module`, and the scales of its adapters."""
+    configurations = (getattr(part, "config", None) for part in module.modules())
+    config: Any = next((x for x in configurations if hasattr(x, "model_type") and hasattr(x, "to_dict")), None)
+    if config is not None:
+        yield from _flatten("the model's ", config.to_dict())
+    candidates = (getattr(part, "peft_config", None) for part in module.modules())
+    adapters: dict[str, Any] = next((each for each in candidates if isinstance(each, dict)), {})
+    for name, adapter in adapters.items():
+        scales = {key: getattr(adapter, key) for key in _ADAPTER_FIELDS if hasattr(adapter, key)}
+        yield from _flatten(f"the {name} adapter's ", scales)
+
+
+def _flatten(prefix: str, fields: Mapping[Any, Any]) -> Iterator[tuple[str, Property]]:
+    for name, value in fields.items():
+        if _IGNORED_FIELD.fullmatch(str(name)):
+            continue
+        if name == "id2label" and isinstance(value, Mapping):
+            yield prefix + name, shorten(", ".join(str(value[key]) for key in sorted(value)))
+        elif isinstance(value, Mapping):
+            yield from _flatten(f"{prefix}{name}.", value)
+        elif type(value) in (int, float):
+            yield f"{prefix}{name}", f"{value:.6g}"
+        else:
+            yield f"{prefix}{name}", shorten(json.dumps(value, default=lambda each: type(each).__name__))

@@ -1,0 +1,141 @@
+"""The parts of a `JobDefinition` that follow from a resolved run."""
+
+import json
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from anabranch.data import Preparation
+from anabranch.errors import flag
+from anabranch.models.pretrained import PretrainedTokenizer
+from anabranch.sites import LOCAL, MAX_DEFINITION_BYTES, Property, Scalar, hash_text, shorten
+from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.sync.checksums import project_values
+from anabranch.strategies.sync.shared_settings import list_strategy_values
+from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS
+from anabranch.training.config.schema import Config
+from anabranch.training.language import load_tokenizer
+from anabranch.training.run import ResolvedRun
+from anabranch.utils.option_names import to_standard_name
+
+_LENGTH = "the number of steps"
+_TOKENIZER = "the tokenizer"
+_DATA = "the preparation of the data"
+REMEDIES = {
+    _LENGTH: f"Sites with other data or batches need the same {flag('max_steps')}",
+    _TOKENIZER: f"Copy the job's tokenizer to this site, and pass its folder as {flag('tokenizer')}",
+    _DATA: "Pass the data as a file or as arrays, without options for their preparation, and a new run adopts the "
+    f"job's. Or prepare them alike at all sites, and pass {flag('scale', 'none')}",
+    "the parameter": f"Give all sites the same model, and {flag('dtype', 'float64')} to all or none",
+    "the frozen": f"Give all sites the same pretrained model, and the same {flag('init_from')}",
+}
+"""Advice for the settings and properties whose names begin with these keys."""
+
+_ALWAYS_PUBLISHED = ("optimizer", "learning_rate", "epochs")
+_NEGLIGIBLE = 1e-6
+
+
+def describe_options(run: ResolvedRun, steps_per_epoch: int | None = None) -> dict[str, Scalar]:
+    """Return the job's options in `run`, without the defaults, and without any path or name of code."""
+    config = run.config
+    defaults = Config()
+    values = {name: get_job_value(config, name) for name in PUBLISHED_OPTIONS if name not in JOB_TOPICS["strategy"]}
+    if config.training.epoch_limit is not None:
+        values["epoch_steps"] = config.training.epoch_steps or steps_per_epoch
+    if run.user_objects.optimizer is not None:
+        values["optimizer"] = LOCAL
+    if run.user_objects.scheduler is not None:
+        values["schedule"] = LOCAL
+    values = {name: x for name, x in values.items() if x != defaults[name] or name in _ALWAYS_PUBLISHED}
+    return values | list_strategy_values(run.training.plan.strategy) | _describe_batch(run)
+
+
+def get_job_value(config: Config, name: str) -> Any:
+    """Return the option `name` of `config` as a definition has it."""
+    value = config[name]
+    if name == "epochs":
+        return config.training.epoch_limit
+    if name == "clip_norm" and value == math.inf:
+        return None
+    if name == "tokenizer" and value and Path(value).is_absolute():
+        return LOCAL
+    if name == "model":
+        model = config.model.description
+        if model.kind in ("function", "object"):
+            return LOCAL
+        if model.kind == "hf" and Path(model.with_absolute_folder().name).is_absolute():
+            return str(replace(model, name=LOCAL))
+    return value
+
+
+def describe_settings(run: ResolvedRun, total_steps: int) -> dict[str, str]:
+    """Return the values of the training options that must be equal at all sites."""
+    names = (*JOB_TOPICS["optimizer"], *JOB_TOPICS["schedule"], "epochs", "max_steps", "penalty", "seed")
+    values = {name: get_job_value(run.config, name) for name in names} | _describe_batch(run)
+    if run.config.training.epoch_limit is not None:
+        values[_LENGTH] = total_steps
+    return {to_standard_name(name): str(value).removesuffix(".0") for name, value in values.items()}
+
+
+def _describe_batch(run: ResolvedRun) -> dict[str, Scalar]:
+    is_fixed = exchange_of(run.training.plan.strategy).sites == "fixed"
+    return {name: run.config[name] for name in BATCH_OPTIONS if is_fixed}
+
+
+def describe_properties(run: ResolvedRun) -> dict[str, Property]:
+    """Return what gives the weights of `run` their meaning, as far as that is known before its model is built."""
+    model = run.model
+    preparation = run.dataset.preparation
+    properties = dict[str, Property]()
+    if model.kind not in ("function", "object", "hf"):
+        properties["the model"] = shorten(str(model))
+    if model.is_built_in:
+        properties |= {name: run.config[name] for name in ("activation", "outputs")}
+    if model.is_language_model:
+        tokenizer = load_tokenizer(model, run.config.data.tokenizer)
+        if isinstance(tokenizer, PretrainedTokenizer):
+            digest = hash_text(json.dumps(sorted(tokenizer.inner.get_vocab().items())))
+            properties[_TOKENIZER] = f"a vocabulary of {len(tokenizer):,} tokens with the hash {digest}"
+        elif not (preparation and preparation.text and preparation.text.token_files):  # Ids do not tell their origin.
+            properties[_TOKENIZER] = "plain bytes"
+    elif preparation:
+        properties |= _describe_data(preparation, has_classes=run.user_objects.classifies)
+    if model.is_built_in and (shape := run.dataset.shape):
+        properties["the shape of an example"] = " x ".join(map(str, shape))
+    return properties
+
+
+def _describe_data(preparation: Preparation, *, has_classes: bool) -> dict[str, Property]:
+    properties = dict[str, Property]()
+    for topic, values in preparation.describe_meaning().items():
+        if topic == "classes" and not has_classes:
+            continue
+        leaves = list(_list_leaves(values))
+        numbers = torch.tensor([x for x in leaves if not isinstance(x, str)], dtype=torch.float64, device="cpu")
+        names = [x for x in leaves if isinstance(x, str)]
+        properties[f"{_DATA} (names in the {topic})"] = shorten(json.dumps(names))
+        # On a logarithmic scale, a small factor counts as much as a large one.
+        properties[f"{_DATA} ({topic})"] = project_values((numbers / _NEGLIGIBLE).asinh(), 0).tolist()
+    return properties
+
+
+def _list_leaves(value: Any) -> Iterator[str | float]:
+    if isinstance(value, dict | list | tuple):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _list_leaves(each)
+    elif value is not None:
+        yield value
+
+
+def describe_preparation(run: ResolvedRun) -> dict[str, Any] | None:
+    """Return the preparation of the data as other sites adopt it, or None if there is none or it is too large."""
+    preparation = run.dataset.preparation
+    if preparation is None or run.model.is_language_model:
+        return None
+    content = replace(preparation, says="", notes=(), is_shared=False).as_json()  # The notes name this site's files.
+    # A relay gets it as text inside JSON.
+    return content if len(json.dumps(json.dumps(content))) <= MAX_DEFINITION_BYTES // 2 else None

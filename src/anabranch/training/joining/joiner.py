@@ -1,0 +1,224 @@
+"""The way from the options that a user has given to the run of a site, by way of the job's definition."""
+
+import json
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from anabranch.data import Preparation
+from anabranch.data.adoption import parse_shared_preparation
+from anabranch.errors import CheckpointError, DataError, UsageError, flag
+from anabranch.sites import (
+    DefinedJob,
+    JobDefinition,
+    Lobby,
+    Position,
+    compare_properties,
+    explain_differences,
+    find_coordinator,
+    make_definition_error,
+)
+from anabranch.training.changes import SHARED_PLAN, read_position
+from anabranch.training.checkpoint.format import read_state
+from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.kinds import JOB_TOPICS
+from anabranch.training.config.schema import Config
+from anabranch.training.initial_weights import resolve_source
+from anabranch.training.joining.adopting import adopt_options, list_differences, make_refusal, read_job_options
+from anabranch.training.joining.describing import (
+    REMEDIES,
+    describe_options,
+    describe_preparation,
+    describe_properties,
+    get_job_value,
+)
+from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory, list_checkpoints
+from anabranch.utils.notices import notice, skip_repeated_notices
+from anabranch.utils.status import hiding_status, log_wrapped
+
+_MIN_SITES = "min_replicas"
+_PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
+
+
+@dataclass
+class Joiner:
+    """The resolution of a site's run. Its first process asks the coordinator, and tells the others what it has adopted.
+
+    Attributes:
+        resolve_run: Function that loads the data, with the job's preparation if there is one, and resolves the run.
+        given: The options that the user has given.
+        objects: The options that a Python object of the user's replaces, such as those of an optimizer.
+        resumed: The directory of the run that is resumed, or None for a new one.
+        waits_for_job: Whether the site only joins a job that another has defined.
+        is_returning: Whether the user has asked for a return to an earlier checkpoint.
+    """
+
+    resolve_run: Callable[[Config, Preparation | None], ResolvedRun]
+    given: Collection[str] = ()
+    objects: Collection[str] = ()
+    resumed: RunDirectory | None = None
+    waits_for_job: bool = False
+    is_returning: bool = False
+    _lobby: Lobby | None = field(default=None, init=False)
+    _adoption: str = field(default="", init=False)
+
+    def close(self) -> None:
+        """Disconnect, which gives up the site's turn to define the job."""
+        if self._lobby:
+            self._lobby.close()
+
+    def lead(self, config: Config) -> ResolvedRun:
+        """Return the run of `config` in the site's first process. It may have to wait for the job."""
+        if config.parallel.join is None:
+            return self.resolve_run(config, None)
+        with skip_repeated_notices(set()):  # The data may be read twice.
+            run = self._resume(config, self.resumed) if self.resumed else self._begin(config)
+        if self._lobby:
+            self._lobby.hand_over()
+        return run
+
+    @property
+    def adoption(self) -> str:
+        """What `lead` has adopted, as text for `follow`."""
+        return self._adoption
+
+    def follow(self, config: Config, adoption: str) -> ResolvedRun:
+        """Return the run of `config` in any other process, given the first one's `adoption`."""
+        return self._resolve(config, *json.loads(adoption)) if adoption else self.resolve_run(config, None)
+
+    def _open_lobby(self, config: Config, position: Position | None = None) -> Lobby:
+        options = config.parallel
+        coordinator = find_coordinator(options.join, token_file=options.token_file)
+        may_define = position is not None or not self.waits_for_job
+        self._lobby = Lobby(coordinator, str(options.site), position, may_define=may_define)
+        return self._lobby
+
+    def _resolve(
+        self, config: Config, adopted: Mapping[str, Any], preparation: Mapping[str, Any] | None = None
+    ) -> ResolvedRun:
+        # A value that is the site's default keeps its mark as one, which JSON would lose.
+        adopted = {name: x for name, x in adopted.items() if x is not config[name]}
+        try:
+            shared = None if preparation is None else parse_shared_preparation(preparation)
+        except ValueError as error:
+            raise make_definition_error(f"its preparation of the data is invalid ({error})") from None
+        config = config.with_options(**adopted)
+        check_before_launch(config)
+        config = resolve_source(config)
+        self._adoption = json.dumps([{**adopted, "init_from": config.model.init_from}, preparation])
+        return replace(self.resolve_run(config, shared), may_start_job=not self.waits_for_job)
+
+    # A new run.
+
+    def _begin(self, config: Config) -> ResolvedRun:
+        lobby = self._open_lobby(config)
+        job = lobby.wait_for_turn() if self.waits_for_job else lobby.look()
+        if job:
+            return self._adopt(config, job)
+        # Sites that start together read their data at the same time, and a mistake needs no coordinator to be found.
+        try:
+            run = self._resolve(config, {})
+        except (UsageError, DataError):
+            if lobby.has_predecessor() and (job := lobby.wait_for_turn()):
+                return self._adopt(config, job)
+            raise
+        job = lobby.wait_for_turn()
+        if job and not _has_definition(run, job.definition):
+            del run  # Its data are read again.
+            return self._adopt(config, job)
+        preparation = describe_preparation(run)
+        if preparation is None and run.dataset.preparation and not run.model.is_language_model:
+            notice("The preparation of the data is too large to publish, so other sites must arrive at the same one.")
+        if preparation and "table" in preparation:  # This site reads its table as the others will.
+            with hiding_status():
+                return self._resolve(config, {}, preparation)
+        return run
+
+    def _adopt(self, config: Config, job: DefinedJob) -> ResolvedRun:
+        options = read_job_options(job.definition)
+        if _MIN_SITES in self.given and not job.is_running:
+            del options[_MIN_SITES]
+        try:
+            adopted = adopt_options(config, self.given, self.objects, options)
+        except UsageError as error:
+            if job.is_running:
+                raise
+            raise UsageError(
+                f"{error.marked} That job has no sites now, but is unfinished at round {job.position.round:,}. To "
+                "begin a new job instead, restart the coordinator."
+            ) from None
+        differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
+        preparation = None if differences else job.definition.preparation
+        news = {name: x for name, x in adopted.items() if name in job.definition.options and name != "epoch_steps"}
+        _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
+        run = self._resolve(config, adopted, preparation)
+        if effects := compare_properties(describe_properties(run), job.definition.properties):
+            raise make_refusal(config, explain_differences(differences | effects, REMEDIES))
+        if run.dataset.preparation and run.dataset.preparation.is_shared:
+            log_wrapped("This site prepares its data with the job's columns, scaling and classes.")
+        return run
+
+    # A resumed run.
+
+    def _resume(self, config: Config, folder: RunDirectory) -> ResolvedRun:
+        stored = folder.read_config()
+        checkpoints = list_checkpoints(folder.checkpoints)
+        position = next(filter(None, map(read_position, reversed(checkpoints))), None)
+        is_changed = any(get_job_value(config, name) != get_job_value(stored, name) for name in SHARED_PLAN)
+        has_own_plan = is_changed or self.is_returning
+        announced = position and position.with_generation(position.generation + has_own_plan)
+        lobby = self._open_lobby(config, announced)
+        is_finished = folder.summary.exists() and not has_own_plan
+        if is_finished or has_own_plan:
+            job = lobby.look()
+        else:
+            job = lobby.wait_for_turn(awaits_others=self.waits_for_job and bool(position and position.sites > 1))
+        if job and position and position.job_id != job.position.job_id:
+            if is_finished and self.waits_for_job:
+                raise make_refusal(config, f"{folder.path} holds the results of another job. Pass a new {flag('out')}")
+            job = None  # Admission decides between the two states.
+        adopted = self._choose_min_sites(config, stored, job, checkpoints)
+        if job and not has_own_plan and job.position.generation > (position.generation if position else 0):
+            options = read_job_options(job.definition)
+            adopted |= {name: options[name] for name in SHARED_PLAN if options[name] != get_job_value(config, name)}
+        _report_adoption(adopted)
+        return self._resolve(config, adopted)
+
+    def _choose_min_sites(
+        self, config: Config, stored: Config, job: DefinedJob | None, checkpoints: list[Path]
+    ) -> dict[str, Any]:
+        """Return the job's least number of sites as an option, unless the user sets it or the site has it already."""
+        is_repeated = config[_MIN_SITES] == stored[_MIN_SITES]
+        if _MIN_SITES in self.given and not (job and job.is_running and is_repeated):
+            return {}
+        definition = job.definition if job else _read_definition(checkpoints)
+        if definition is None or definition.min_sites == (config[_MIN_SITES] or 1):
+            return {}
+        return {_MIN_SITES: read_job_options(definition)[_MIN_SITES]}
+
+
+def _read_definition(checkpoints: list[Path]) -> JobDefinition | None:
+    """Return the definition in the newest of the `checkpoints`, or None if that is of an earlier release or damaged."""
+    with suppress(CheckpointError, LookupError):
+        return JobDefinition.parse(json.dumps(read_state(checkpoints[-1])["job"]["definition"]))
+    return None
+
+
+def _has_definition(run: ResolvedRun, job: JobDefinition) -> bool:
+    """Return whether `run` has arrived at the definition of the `job` by itself."""
+    options = {_MIN_SITES: 1} | describe_options(run)
+    has_preparation = json.dumps(describe_preparation(run)) == json.dumps(job.preparation)
+    has_meaning = not compare_properties(describe_properties(run), job.properties)
+    return options == job.options and has_preparation and has_meaning
+
+
+def _report_adoption(options: Mapping[str, Any]) -> None:
+    """Log the `options` that the site takes from its job, without those that turn something off."""
+    shown = {name: x for name, x in options.items() if x is not False and x not in (None, math.inf, "none")}
+    if shown:
+        flags = [flag(name, None if value is True else value) for name, value in shown.items()]
+        log_wrapped(f"This site adopts the job's {', '.join(flags)}.")
