@@ -228,7 +228,7 @@ class Referee:
         dropped = [member for member in before.members if member in event["sites"]]
         for member in dropped:
             name, reason = get_name(member), event["sites"][member]
-            has_cause = name in struck or not self._sites[member].is_alive or reason == "it holds another state"
+            has_cause = name in struck or self._sites[member].has_left or reason == "it holds another state"
             if reason == "it missed the deadline":  # It may wait for one that is missing, or be in its first step.
                 has_cause |= bool(struck - {HUB}) or not self._sites[member].has_trained
             if not has_cause:

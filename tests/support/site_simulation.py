@@ -93,6 +93,7 @@ class Trainer:
 
     def __init__(self, site, rank, process):
         self.site, self.rank, self.process = site, rank, process
+        self.is_leaving = False
         self.layout = Layout(SHAPES, site.id, rank)
         self.positions = WHOLE[self.layout.find_indices(WHOLE) >= 0]
         self.steps, self.weights, self.membership = 0, torch.zeros(len(self.positions), dtype=torch.float64), None
@@ -120,6 +121,7 @@ class Trainer:
                 self._enter_until_member()
             self._run_round(CLOSING, 1)
         finally:
+            self.is_leaving = True
             membership.close()
 
     @property
@@ -263,6 +265,10 @@ class Site:
     @property
     def position(self):
         return self.trainers[0].position
+
+    @property
+    def has_left(self):
+        return not self.is_alive or any(trainer.is_leaving for trainer in self.trainers)
 
     @property
     def waiting_for(self):
