@@ -1,10 +1,16 @@
-"""Runs of a small language model on Python's library: with `fit`, and in a plain loop under DDP or torchft."""
+"""Runs of a small language model on our own source: with `fit`, and in a plain loop under DDP or torchft."""
 
+import io
 import math
+import subprocess
+import sys
+import tarfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,19 +21,25 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
-from anabranch.experiments.papers.douillard.trials import load_stdlib_corpus
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
 from harness.torchft_site import join_torchft
 
+MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
+SMALL_MODEL = "transformer:layers=2,hidden=48,heads=3,qk_norm=true,vocabulary=256,sequence_length=32"
 BETA_2, WEIGHT_DECAY = 0.99, 0.01
-Times = list[tuple[float, float]]
-"""The time, and the training thread's processor time, at the end of each step."""
+TEXT_COMMIT = "391d732e"
+_ROOT = Path(__file__).resolve().parents[2]
+Times = list[float]
+"""The time at the end of each step, and then that at which the site has the final weights."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """One run with a complete schedule. For a peer, `strategy` is the built-in one with the same arithmetic."""
+    """One run with a complete schedule. For a peer, `strategy` is the built-in one with the same arithmetic.
+
+    `momentum` is Muon's. With a `pace`, each step sleeps until it has taken that many seconds, as if on a GPU.
+    """
 
     model: str
     batch: int
@@ -40,18 +52,50 @@ class Run:
     seed: int = 0
     split: str = "test"
     held_out_tokens: int = 1 << 15
+    momentum: float = 0.95
+    pace: float = 0.0
 
     @property
     def shape(self) -> TransformerShape:
         return TransformerShape.parse(self.model)
+
+    @property
+    def weights(self) -> int:
+        return _count_weights(self.model)
 
     def get_option(self, name: str, default: float = 0) -> float:
         words = self.strategy.split()
         return float(words[words.index(f"--{name}") + 1]) if f"--{name}" in words else default
 
 
+@cache
+def _count_weights(model: str) -> int:
+    return sum(p.numel() for p in Transformer(TransformerShape.parse(model)).parameters())
+
+
+@cache
+def _read_source() -> list[bytes]:
+    try:
+        archive = subprocess.run(["git", "archive", TEXT_COMMIT, "src"], cwd=_ROOT, capture_output=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        print(
+            f"Git lacks the commit {TEXT_COMMIT}, so the text is today's source. Losses will differ.", file=sys.stderr
+        )
+        return [path.read_bytes() for path in sorted((_ROOT / "src").rglob("*.py"))]
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        return [files.extractfile(name).read() for name in sorted(files.getnames()) if name.endswith(".py")]
+
+
+@cache
+def load_text(split: str) -> Tensor:
+    """Return the bytes of the "train", "validation" or "test" files. Each of the last two has one file in twenty."""
+    splits = {0: "validation", 10: "test"}
+    files = [text for number, text in enumerate(_read_source()) if splits.get(number % 20, "train") == split]
+    return torch.frombuffer(bytearray(b"".join(files)), dtype=torch.uint8)
+
+
 def cut_windows(split: str, length: int) -> Tensor:
-    text = load_stdlib_corpus(split)
+    text = load_text(split)
     return text[: len(text) // length * length].view(-1, length)
 
 
@@ -60,26 +104,35 @@ def sample_held_out(run: Run) -> Tensor:
     return windows[np.linspace(0, len(windows) - 1, run.held_out_tokens // windows.shape[1]).astype(int)]
 
 
-def _read_clocks() -> tuple[float, float]:
-    return time.monotonic(), time.thread_time()
-
-
 class _Clock(anabranch.Callback):
-    def __init__(self) -> None:
+    """Notes the times, and makes each step last `pace` seconds from its forward pass. Rounds add to that."""
+
+    def __init__(self, pace: float) -> None:
         self.times: Times = []
+        self._pace, self._began, self._hook = pace, math.inf, None
 
     def on_step(self, *_: object) -> None:
-        self.times.append(_read_clocks())
+        if self._pace:
+            time.sleep(min(max(0, self._began + self._pace - time.monotonic()), self._pace))
+            self._hook = nn.modules.module.register_module_forward_pre_hook(self._begin_step)
+        self.times.append(time.monotonic())
+
+    def _begin_step(self, *_: object) -> None:
+        self._began = time.monotonic()
+        self._hook.remove()
+
+    def on_task_end(self, _: str) -> None:
+        self.times.append(time.monotonic())
 
 
 def train_with_fit(run: Run, **placement: Any) -> tuple[float, Times]:
     """Return the held-out loss, and the times of the steps."""
-    clock = _Clock()
+    clock = _Clock(run.pace)
     result = anabranch.fit(
         run.model,
-        load_stdlib_corpus("train").numpy(),
+        load_text("train").numpy(),
         test=sample_held_out(run).flatten().numpy(),
-        strategy=f"{run.strategy} --beta2 {BETA_2}",
+        strategy=f"{run.strategy} --beta2 {BETA_2}" + f" --muon-momentum {run.momentum}" * (run.optimizer == "muon"),
         optimizer=run.optimizer,
         learning_rate=run.rate,
         weight_decay=WEIGHT_DECAY,
@@ -101,15 +154,15 @@ def train_with_fit(run: Run, **placement: Any) -> tuple[float, Times]:
 class Muon(torch.optim.Optimizer):
     """torch's Muon, but with our iteration in float32. Its own in bfloat16 would slow the peers on most CPUs."""
 
-    def __init__(self, matrices: list[nn.Parameter], rate: float) -> None:
-        super().__init__(matrices, {"lr": rate})
+    def __init__(self, matrices: list[nn.Parameter], rate: float, momentum: float) -> None:
+        super().__init__(matrices, {"lr": rate, "momentum": momentum})
 
     @torch.no_grad()
     def step(self) -> None:
-        rate = self.param_groups[0]["lr"]
+        rate, beta = self.param_groups[0]["lr"], self.param_groups[0]["momentum"]
         for matrix in self.param_groups[0]["params"]:
-            momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix)).lerp_(matrix.grad, 0.05)
-            update = orthogonalize(matrix.grad.lerp(momentum, 0.95))
+            momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix)).lerp_(matrix.grad, 1 - beta)
+            update = orthogonalize(matrix.grad.lerp(momentum, beta))
             matrix.mul_(1 - rate * WEIGHT_DECAY).add_(update, alpha=-0.2 * math.sqrt(max(matrix.shape)) * rate)
 
 
@@ -121,7 +174,7 @@ def _make_optimizers(model: Transformer, run: Run) -> list[torch.optim.Optimizer
         {"params": [p for p in others if p.ndim < 2], "weight_decay": 0.0},
     ]
     adamw = torch.optim.AdamW(groups, run.rate, (0.9, BETA_2), fused=True)
-    return [Muon(hidden, run.rate), adamw] if hidden else [adamw]
+    return [Muon(hidden, run.rate, run.momentum), adamw] if hidden else [adamw]
 
 
 def _iter_rate_factors(steps: int) -> Iterator[float]:
@@ -164,7 +217,8 @@ def train_with_peer(run: Run, site: int, address: str) -> tuple[float, Times]:
                 for group in optimizer.param_groups:
                     group["lr"] = factor * run.rate
                 optimizer.step()
-            times.append(_read_clocks())
+            times.append(time.monotonic())
+        times.append(times[-1])
         with torch.no_grad():
             batches = sample_held_out(run).long().split(run.batch)
             loss = sum(float(model(x, x)["loss"]) * len(x) for x in batches) / sum(map(len, batches))

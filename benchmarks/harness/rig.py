@@ -6,7 +6,8 @@ The scripts in `rig_scripts/` create them. `--rig FOLDER` selects other scripts,
 - `rigrun.sh RANKS RANKS-PER-HOST OPTIONS -- COMMAND` runs mpirun across the hosts.
 - `rig.sh on mph1 COMMAND` runs a command on one host.
 - `rig.sh down` removes the hosts.
-- `rig_delay.py 2 DELAY-MS MBIT` creates the same hosts with a delay, prints a line, and removes them on SIGTERM.
+- `rig_delay.py 2 DELAY-MS MBIT [LAST-HOST'S-MBIT]` creates the same hosts with a delay, prints a line, and removes them
+  on SIGTERM.
 """
 
 import argparse
@@ -82,14 +83,16 @@ class Rig:
         per_host: Number of ranks on each host.
         delay_ms: One-way delay of the link.
         hosts: Number of hosts.
+        last_mbit: Speed of the last host's link, if that differs. It needs a delay.
     """
 
     scripts: Path
-    mbit: int
+    mbit: float
     private: Path
     per_host: int = 1
     delay_ms: float = 0
     hosts: int = len(HOSTS)
+    last_mbit: float = 0
 
     @property
     def environment(self) -> dict[str, str]:
@@ -125,6 +128,7 @@ class Rig:
                 sys.executable,
                 str(self.scripts / "rig_delay.py"),
                 *map(str, (self.hosts, self.delay_ms, self.mbit)),
+                *([str(self.last_mbit)] if self.last_mbit else []),
             ]
             with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as switch:
                 try:

@@ -112,12 +112,20 @@ class Hosts:
 
 @contextmanager
 def open_hosts(
-    count: int, rig: Path | None, mbit: int, delay_ms: float, out: Path | None = None, *, is_relayed: bool = False
+    count: int,
+    rig: Path | None,
+    mbit: float,
+    delay_ms: float,
+    out: Path | None = None,
+    *,
+    is_relayed: bool = False,
+    last_mbit: float = 0,
 ) -> Iterator[Hosts]:
     """Yield `count` hosts, and end all of their processes on exit. Their files are kept only in `out`."""
     with tempfile.TemporaryDirectory(prefix="sites-") as private:
         (folder := out or Path(private)).mkdir(parents=True, exist_ok=True)
-        with Rig(rig, mbit, Path(private), delay_ms=delay_ms, hosts=count).up() if rig else nullcontext():
+        network = {"delay_ms": delay_ms, "hosts": count, "last_mbit": last_mbit}
+        with Rig(rig, mbit, Path(private), **network).up() if rig else nullcontext():
             hosts = Hosts(count, folder, on_rig=rig is not None, is_relayed=is_relayed)
             try:
                 yield hosts

@@ -8,14 +8,15 @@ The faults are kills of a site or of all sites, freezes, links that fail for one
 freezes of the coordinator. Through the relay, a site's only link is that to the coordinator, which fails in either
 direction. Each fault comes at a random moment, or during a synchronization, or while a site receives the state.
 A killed site may return with an empty disk, as long as one checkpoint remains. A fault may begin before the
-previous one has ended. The jobs differ in their strategy, and in whether their sites are sharded. In two of
+previous one has ended. The jobs differ in their strategy, and in whether their sites are sharded. In some of
 them the sites differ in their processes, batches and speed, a deadline cuts rounds short, and a sharded site may return
 with another number of processes. The heartbeat timeout is 2 s.
 
 After each round, every member logs a checksum and a few projections of the common weights. The checksums must be equal,
 except between unequal sites, which round the ends of their shards differently until the job ends.
 The projections must match a serial replay of the membership log, which is written here from the papers' formulas.
-A job with a codec is checked only for equality. No site may end with an error, and no job may begin again from zero.
+A job with a codec, as `auto` has, is checked only for equality. No site may end with an error, and no job may begin
+again from zero. The jobs 10 to 14 use the delay-corrected merge.
 """
 
 import argparse
@@ -73,6 +74,7 @@ class JobSpec:
         return int(self.strategy.startswith("streaming"))
 
 
+_CARRY = "streaming-diloco --carry --fragments 2 --delay 1"
 JOBS = (
     JobSpec("diloco", 1, 1, 0.7, 0.9),
     JobSpec("streaming-diloco --fragments 2 --delay 1 --compress none", 2, 2, 0.4, 0.9),
@@ -84,6 +86,11 @@ JOBS = (
     JobSpec("streaming-diloco --fragments 2 --delay 1 --compress bf16", 1, 2, 0.4, 0.9),
     JobSpec("diloco", 0, 2, 0.7, 0.9),
     JobSpec("streaming-diloco --fragments 2 --delay 1 --compress none", 0, 1, 0.4, 0.9),
+    JobSpec(f"{_CARRY} --compress none", 1, 1, 1.0, 0.0),
+    JobSpec(f"{_CARRY} --compress none --outer-learning-rate 0.8 --outer-momentum 0.5", 2, 2, 0.8, 0.5),
+    JobSpec(f"{_CARRY} --compress none", 0, 1, 1.0, 0.0),
+    JobSpec("auto", 1, 2, 1.0, 0.0),
+    JobSpec("auto", 0, 1, 1.0, 0.0),
 )
 
 
@@ -128,8 +135,9 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
     optimizer, pointer = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.complete"
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas, "examples_per_step": batch}
     options |= {} if spec.shards else {"deadline": 0.01}
+    options |= {} if spec.strategy == "auto" else {"every": EVERY}
     hosts.invite(name)
-    with anabranch.spread(model, optimizer, spec.strategy, every=EVERY, **options) as replica:
+    with anabranch.spread(model, optimizer, spec.strategy, **options) as replica:
         if identity := resume(replica, pointer):
             is_common = torch.equal(read_weights(model), read_common(replica, model))
             write(
@@ -402,7 +410,10 @@ def replay_round(
     common[part] -= spec.outer_rate * (gradient + spec.momentum * momentum[part] if spec.nesterov else momentum[part])
     for site, weights in local.items():
         local[site] = train(site, weights, range(sent, sent + spec.delay)).clone()
-        local[site][part] = (local[site][part] + common[part]) / 2 if spec.delay else common[part]
+        if "carry" in spec.strategy:
+            local[site][part] += common[part] - weights[part]
+        else:
+            local[site][part] = (local[site][part] + common[part]) / 2 if spec.delay else common[part]
     return ReplayState(sent + spec.delay, common, momentum, local, skipped)
 
 
@@ -424,7 +435,7 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     ]
     if sum(entry["round"] == 1 for entry in rounds.values()) > 1:
         problems.append("The job has begun again from untrained weights.")
-    if "bf16" in spec.strategy:
+    if "bf16" in spec.strategy or spec.strategy == "auto":
         return problems, len(rounds), None
     weights = make_model().weight.detach().flatten()
     states, worst = {0: ReplayState(0, weights, torch.zeros_like(weights), {}, {})}, 0.0

@@ -1,270 +1,235 @@
-"""Measure how soon one site, DDP, torchft and Anabranch reach one test loss over a slow link.
+"""Measure in whole runs how much sooner several sites reach a test loss than one, over a slow link.
 
-    python benchmarks/sites/time_to_loss.py --rig --out FOLDER    # as root; over an hour; continues if it is stopped
-    python benchmarks/sites/time_to_loss.py --rig --quick         # no tuning, shorter runs, no real run
+    python benchmarks/sites/time_to_loss.py --rig --out FOLDER    # as root; about an hour; continues if it is stopped
+    python benchmarks/sites/time_to_loss.py --rig --out FOLDER --paced --only-muon   # 2, 4 and 8 sites
+    python benchmarks/sites/time_to_loss.py --rig --quick         # no tuning, one seed
     python benchmarks/sites/time_to_loss.py --quick --only-muon   # on loopback, without root, a slow link or torchft
 
-To compare both paths, add: --libraries Anabranch "Anabranch through the relay"
+A transformer of a million weights learns the bytes of our source at a fixed commit, on hosts with one core each.
+Anabranch runs through the relay, with `auto` and no other flag of the strategy.
 
-A transformer of a million weights learns the bytes of Python's library, on two hosts with one core each. The target is
-the test loss of one site with Muon after `--steps` steps.
+1. Simulation only tunes, on the validation set and with a seed of its own. Every candidate, and one site, moves its
+   learning rate and then Muon's momentum for as long as the loss falls. torchft also tries its variants for equal
+   times. A peer is simulated by our strategy that has its arithmetic.
+2. For each seed, a candidate runs a complete schedule on the hosts. Its time runs from the first step to the final
+   weights, and so includes the probing of `auto`. The start-up before that is reported apart, without the imports.
+3. One site runs complete schedules of several lengths, until two enclose that loss. Its time is interpolated between
+   their logarithms. The speed-up is the median of the seeds' ratios.
 
-1. Each variant of a candidate runs for a few rounds on the hosts. That gives the ratio of its time to its computing
-   time, which hardly depends on how fast the machine is at that moment.
-2. Each candidate doubles or halves its learning rate until the loss rises, and then tries its variants for equal times.
-   These runs are simulated, have half the length and the seed 1, and are scored on the validation set. DDP and torchft
-   are simulated by our strategy that has their arithmetic.
-3. With the seed 0, the best variant runs for several lengths, each with a complete schedule, until two of them enclose
-   the target. The steps to the target are interpolated between their logarithms.
-4. The best variants take turns on the hosts, and their seconds per step are the medians.
-5. The fastest variants of Anabranch and of torchft run on the hosts until the target.
+With `--paced`, a smaller model's step sleeps until it has taken 0.5 s, as if it waited for a GPU. The link then has as
+many bits per weight and step as `--mbit` gives the usual model at 0.35 s.
 """
 
 import argparse
-import json
 import math
 import multiprocessing
 import os
-import signal
 import statistics
 import sys
 import tempfile
-import threading
-import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
+from anabranch.strategies.sync.choice import choose
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.environments import install_torchft
-from harness.language_runs import Run, Times, train_with_fit, train_with_peer
+from harness.hosted_runs import ALONE, OURS, REFERENCE_STEP_SECONDS, Link, Timed, run_alone, run_on_hosts
+from harness.language_runs import MODEL, SMALL_MODEL, Run, load_text, train_with_fit
+from harness.results import Results, interpolate_cost
 from harness.rig import add_rig_option, check_rig
-from harness.sites import Hosts, open_hosts, wait_until
 
-MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
-ALONE, OURS, RELAYED = "one site", "Anabranch", "Anabranch through the relay"
-RATES = {"adamw": 0.0015, "muon": 0.005}
-"""The learning rates from which the search starts. `--quick` takes them, and also the first variant."""
+RATES = (0.0003, 0.0005, 0.0007, 0.001, 0.0015, 0.0022, 0.0033, 0.005, 0.007, 0.01, 0.014, 0.02, 0.03)
+MOMENTA = (0.3, 0.6, 0.8, 0.9, 0.95)
 _TORCHFT = "streaming-diloco --compress none --fragments 1 --mixing {} --every {} --delay {} {}"
 _MILD, _PLAIN = "--outer-learning-rate 0.8 --outer-momentum 0.5", "--outer-learning-rate 1 --outer-momentum 0.2"
 VARIANTS = {
-    ALONE: ("allreduce",),
-    "DDP": ("allreduce",),  # On the hosts it sends float16.
+    OURS: ("auto",),
     "torchft": (
-        _TORCHFT.format(0, 30, 0, _PLAIN),
-        _TORCHFT.format(0, 30, 0, _MILD),
-        _TORCHFT.format(0.5, 30, 12, _PLAIN),
         _TORCHFT.format(0.5, 16, 12, _MILD),
+        _TORCHFT.format(0.5, 16, 8, _PLAIN),
+        _TORCHFT.format(0.5, 32, 16, _PLAIN),
+        _TORCHFT.format(0, 32, 0, _PLAIN),
     ),
-    OURS: (
-        "streaming-diloco --every 8 --fragments 2 --delay 2",
-        "streaming-diloco --every 4 --fragments 2 --delay 2",
-        "streaming-diloco --every 16 --fragments 4 --delay 2",
-        "diloco --every 10 --compress fp4",
-    ),
+    "DDP": ("allreduce",),  # On the hosts it sends float16.
 }
-VARIANTS[RELAYED] = VARIANTS[OURS]
-_GROWTH, _MAX_LENGTHS, _MAX_DOUBLINGS, _FIRST_STEPS = 1.3, 7, 3, 3
+PACE = 0.5
+_TUNING_SEED, _GROWTH, _MAX_LENGTHS = 100, math.sqrt(2), 8
 
 
-class Results:
-    """The figures measured so far, which are kept in a file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path, self._lock = path, threading.Lock()
-        self._values = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-
-    def get(self, kind: str, run: Run, measure: Callable[[], Any]) -> Any:
-        if (key := f"{kind} {run}") not in self._values:
-            value = measure()
-            with self._lock:
-                self._values[key] = value
-                self._path.write_text(json.dumps(self._values, indent=1), encoding="utf-8")
-                print(f"{kind}: {describe(run)}, rate {run.rate}, {run.steps} steps: {value}", flush=True)
-        return self._values[key]
-
-
-@dataclass(frozen=True)
-class Outcome:
-    """A candidate's best variant, its loss after runs of several lengths, and its steps to the target."""
+class Row(NamedTuple):
+    """A candidate's whole runs, and the seconds in which one site reaches the loss of each."""
 
     run: Run
-    losses: dict[int, float]
-    steps: float
-    step_seconds: float
+    timed: list[Timed]
+    alone: list[float]
 
     @property
-    def seconds(self) -> float:
-        return self.steps * self.step_seconds
+    def speed_ups(self) -> list[float]:
+        return sorted(alone / timed.seconds for alone, timed in zip(self.alone, self.timed, strict=True))
+
+
+def name(run: Run) -> str:
+    return f"{run.library}, {run.optimizer}" + f", {run.sites} sites" * (run.sites > 1)
 
 
 def describe(run: Run) -> str:
-    return f"{run.library}, {run.optimizer}" + f" (`{run.strategy}`)" * (len(VARIANTS[run.library]) > 1)
+    return f"{name(run)}, rate {run.rate}" + f", momentum {run.momentum}" * (run.optimizer == "muon")
 
 
 def simulate(run: Run) -> float:
-    torch.set_num_threads(1)
     return train_with_fit(run, workers=run.sites)[0]
 
 
-def train_site(run: Run, site: int, hosts: Hosts) -> None:
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[site % len(cores)]})
-    if run.library == ALONE:
-        result = train_with_fit(run)
-    elif run.library in (OURS, RELAYED):
-        hosts.invite(f"{site}/{run.sites}")
-        result = train_with_fit(run, join=hosts.coordinator, site=f"{site}/{run.sites}", min_replicas=run.sites)
-    else:
-        result = train_with_peer(
-            run, site, f"{hosts.get_address(0)}:29500" if run.library == "DDP" else hosts.coordinator
-        )
-    (hosts.folder / f"{site}.json").write_text(json.dumps(result), encoding="utf-8")
+def descend(run: Run, field: str, values: Sequence[float], score: Callable[[Run], float]) -> Run:
+    """Return `run` with its `field` moved along `values`, for as long as the `score` falls."""
+    for direction in (1, -1):
+        while 0 <= (index := values.index(getattr(run, field)) + direction) < len(values):
+            if not score(neighbor := replace(run, **{field: values[index]})) < score(run):
+                break
+            run = neighbor
+    return run
 
 
-def host_lighthouse(hosts: Hosts) -> None:
-    from torchft.coordination import LighthouseServer
-
-    _server = LighthouseServer(hosts.coordinator, 2, quorum_tick_ms=10)
-    signal.pause()
-
-
-def run_on_hosts(run: Run, options: argparse.Namespace) -> tuple[float, Times]:
-    """Return the first site's loss, and the times at which its steps ended. The second host has the coordinator."""
-    with open_hosts(2, options.rig, options.mbit, options.delay_ms, is_relayed=run.library == RELAYED) as hosts:
-        if run.library == "torchft":
-            hosts.start(1, "log", partial(host_lighthouse, hosts))
-            time.sleep(2)
-        elif run.library in (OURS, RELAYED):
-            hosts.start_coordinator()
-        running = {hosts.start(site, "log", partial(train_site, run, site, hosts)) for site in range(run.sites)}
-
-        def has_ended() -> bool:
-            time.sleep(0.5)
-            codes = {process: hosts.poll(process) for process in running}
-            running.difference_update(process for process, code in codes.items() if code is not None)
-            return not running or any(codes.values())
-
-        wait_until(has_ended, 300 + 10 * run.steps)
-        if not (hosts.folder / "0.json").exists():
-            raise SystemExit(f"{describe(run)} failed:\n{(hosts.folder / 'log.log').read_text(encoding='utf-8')}")
-        return json.loads((hosts.folder / "0.json").read_text(encoding="utf-8"))
-
-
-def time_step(run: Run, options: argparse.Namespace) -> list[float]:
-    """Return the mean seconds of a step in whole rounds after the first, and for how many training computes."""
-    period = int(run.get_option("every", 1))
-    first, length = period + _FIRST_STEPS, period * math.ceil(options.timed_steps / period)
-    times = run_on_hosts(replace(run, steps=first + length + 2, held_out_tokens=1024), options)[1]
-    return [(end - start) / length for start, end in zip(times[first], times[first + length], strict=True)]
-
-
-def time_in_turns(runs: Sequence[Run], results: Results, options: argparse.Namespace) -> list[float]:
-    """Return the median seconds per step of each run. They take turns, because the machine's speed drifts."""
-    samples = {run: list[float]() for run in runs}
-    for turn in range(options.turns or (3 if options.quick else 5)):
-        for run in runs:
-            if turn == 0 or run.library != "DDP":  # The link alone sets DDP's time.
-                kind = f"turn {turn} at {describe_link(options)}"
-                samples[run].append(results.get(kind, run, partial(time_step, run, options))[0])
-    return [statistics.median(samples[run]) for run in runs]
-
-
-def confirm(run: Run, options: argparse.Namespace) -> tuple[float, float, float]:
-    """Return the loss of a whole run on the hosts, and the seconds and the computing seconds of its steps."""
-    loss, times = run_on_hosts(run, options)
-    seconds, computing = (
-        (end - start) * len(times) / (len(times) - 1) for start, end in zip(times[0], times[-1], strict=True)
-    )
-    return loss, seconds, computing
-
-
-def describe_link(options: argparse.Namespace) -> str:
-    return f"{options.mbit} Mbit/s and {options.delay_ms:g} ms" if options.rig else "loopback"
-
-
-def interpolate_steps(losses: dict[int, float], target: float) -> float | None:
-    """Return the steps at which the loss first falls to `target`, or None if no two runs enclose it."""
-    for (short, high), (long, low) in pairwise(sorted(losses.items())):
-        if high > target >= low:
-            return short * (long / short) ** ((high - target) / (high - low))
-    return None
-
-
-def guess_steps(run: Run, options: argparse.Namespace) -> int:
-    factor = (2 if run.optimizer == "adamw" else 1) * (0.65 if run.sites > 1 else 1)
-    return complete_round(run, options.steps * factor)
-
-
-def complete_round(run: Run, steps: float) -> int:
-    """Round `steps` up, for torchft to the end of a round, because it does not synchronize after its last step."""
+def complete_round(run: Run, steps: float) -> Run:
+    """Return `run` with about that many `steps`. torchft needs whole rounds, as it does not synchronize at the end."""
     period = int(run.get_option("every")) if run.library == "torchft" else 1
-    return period * math.ceil(steps / period)
+    return replace(run, steps=period * max(1, round(steps / period)))
 
 
-def measure_slowdown(run: Run, results: Results, options: argparse.Namespace) -> float:
-    """Return the ratio of the time of a step on the hosts to its computing time."""
-    seconds, computing = results.get(f"step at {describe_link(options)}", run, partial(time_step, run, options))
-    return seconds / computing
+class Benchmark:
+    """The runs for the command's `options`. Those that need no hosts take the processes of `pool`."""
+
+    def __init__(self, options: argparse.Namespace, pool: Any) -> None:
+        self._options, self._pool = options, pool
+        self._results = Results(options.out / "time_to_loss.jsonl")
+        self.candidates = [
+            self._make_candidate(library, sites, optimizer)
+            for optimizer in options.optimizers
+            for library in options.libraries
+            for sites in options.sites
+        ]
+        self.link, self._reference = Link(options.rig, options.mbit, options.delay_ms), Link(None, 20, 50)
+        if options.paced:
+            self.link, self._reference = (
+                x.scale(self.candidates[0].weights, PACE) for x in (self.link, self._reference)
+            )
+
+    def _make_candidate(self, library: str, sites: int, optimizer: str) -> Run:
+        options = self._options
+        rate = 0.001 if optimizer == "adamw" else 0.01 if options.paced else 0.005
+        run = Run(options.model, options.batch_size, library, VARIANTS[library][0], sites, optimizer, rate)
+        steps = options.steps * (1.5 if optimizer == "adamw" else 1)
+        return complete_round(replace(run, momentum=0.8, pace=PACE * options.paced), steps)
+
+    def _get(self, kind: str, run: Run, measure: Callable[[], Any]) -> Any:
+        return self._results.get(f"{kind} {run}", f"{kind}: {describe(run)}, {run.steps} steps", measure)
+
+    def _validate(self, run: Run) -> float:
+        if run.library == OURS:
+            step = run.pace or REFERENCE_STEP_SECONDS
+            conditions = self._reference.describe(run.weights, run.sites, step, run.steps, run.optimizer)
+            run = replace(run, strategy=choose(conditions).flags)
+        run = replace(run, seed=_TUNING_SEED, split="validation", pace=0.0)
+        return self._get("simulated", run, partial(self._pool.apply, simulate, [run]))
+
+    def tune(self, run: Run) -> Run:
+        """Return `run` with its best learning rate and momentum."""
+        if self._options.quick:
+            return run
+        run = descend(run, "rate", RATES, self._validate)
+        return descend(run, "momentum", MOMENTA, self._validate) if run.optimizer == "muon" else run
+
+    def choose_variant(self, run: Run, threads: ThreadPool) -> Run:
+        """Return the variant of `run` with the lowest validation loss after equal times."""
+        variants = [replace(run, strategy=strategy) for strategy in VARIANTS[run.library]]
+        if self._options.quick or len(variants) == 1:
+            return run
+        trials = [complete_round(replace(each, held_out_tokens=1024), 64) for each in variants]
+        paces = [self.time(trial).seconds / trial.steps for trial in trials]
+        timed = [
+            replace(x, steps=round(run.steps * min(paces) / pace)) for x, pace in zip(variants, paces, strict=True)
+        ]
+        losses = threads.map(self._validate, timed)
+        return complete_round(variants[losses.index(min(losses))], run.steps)
+
+    def time(self, run: Run) -> Timed:
+        if run.library == ALONE:
+            return Timed(*self._get("whole run", run, partial(self._pool.apply, run_alone, [run])))
+        return Timed(*self._get(f"whole run at {self.link}", run, partial(run_on_hosts, run, self.link)))
+
+    def time_alone(self, baseline: Run, target: float) -> float:
+        """Return the seconds in which one site reaches the loss `target`, in runs of about the length of `baseline`."""
+        runs, power = list[Timed](), 0
+        for _ in range(_MAX_LENGTHS):
+            runs.append(self.time(lengthen(baseline, power)))
+            if seconds := interpolate_cost([(each.seconds, each.loss) for each in runs], target):
+                return seconds
+            power += 1 if runs[-1].loss > target else -1
+        return math.nan
+
+    def make_baseline(self, run: Run) -> Run:
+        """Return the run of one site that should end a little above the loss of `run`."""
+        run = self._make_candidate(OURS, run.sites, run.optimizer)
+        return replace(run, library=ALONE, strategy="allreduce", sites=1, steps=round(run.steps * run.sites**0.6))
+
+    def measure(self, threads: ThreadPool) -> list[Row]:
+        seeds = range(self._options.seeds)
+        untuned = list(dict.fromkeys([*self.candidates, *map(self.make_baseline, self.candidates)]))
+        tuned = dict(zip(untuned, threads.map(self.tune, untuned), strict=True))
+        baselines = [tuned[self.make_baseline(run)] for run in self.candidates]
+        if self._options.tune_only:
+            return []
+        rows = [Row(self.choose_variant(tuned[run], threads), [], []) for run in self.candidates]
+        if self._options.paced:  # These runs mostly sleep, so they can share the cores.
+            alone = {lengthen(replace(x, seed=seed), power) for x in baselines for seed in seeds for power in (0, 1)}
+            threads.map(self.time, alone, 1)
+        for seed in seeds:  # The runs of a seed follow each other, because the machine's speed drifts.
+            for row, baseline in zip(rows, baselines, strict=True):
+                row.timed.append(self.time(replace(row.run, seed=seed)))
+                row.alone.append(self.time_alone(replace(baseline, seed=seed), row.timed[-1].loss))
+        print()
+        for baseline in dict.fromkeys(baselines):
+            step = statistics.median(self.time(replace(baseline, seed=seed)).seconds for seed in seeds) / baseline.steps
+            print(f"{describe(baseline)} for {baseline.steps:,} steps: {step:.3f} s per step")
+        return rows
 
 
-def tune(
-    variants: Sequence[Run], slowdowns: dict[Run, float], score: Callable[[Run], float], options: argparse.Namespace
-) -> Run:
-    """Return the variant and the rate with the lowest validation loss after equal times."""
-    first = variants[0]
-
-    def validate(variant: Run, rate: float) -> float:
-        steps = guess_steps(first, options) / 2
-        if variant != first:
-            steps *= slowdowns[first] / slowdowns[variant]
-        return score(replace(variant, rate=rate, steps=round(steps), seed=1, split="validation"))
-
-    rate = first.rate
-    factor = 2 if validate(first, 2 * rate) < validate(first, rate) else 0.5
-    for _ in range(_MAX_DOUBLINGS):
-        if validate(first, factor * rate) < validate(first, rate):
-            rate *= factor
-    return replace(min(variants, key=lambda variant: validate(variant, rate)), rate=rate)
+def lengthen(run: Run, power: int) -> Run:
+    return replace(run, steps=max(2, round(run.steps * _GROWTH**power)))
 
 
-def find_steps(run: Run, target: float, first: int, score: Callable[[Run], float]) -> tuple[dict[int, float], float]:
-    """Return the loss by the length of the run, and the steps to `target`. They are infinite if it is not reached."""
-    losses, steps = {}, first
-    for _ in range(_MAX_LENGTHS):
-        losses[steps] = score(replace(run, steps=steps))
-        if losses[steps] == target:
-            return losses, steps
-        if found := interpolate_steps(losses, target):
-            return losses, found
-        steps = complete_round(run, max(losses) * _GROWTH if losses[steps] > target else min(losses) / _GROWTH)
-    return losses, math.inf if min(losses.values()) > target else min(losses)
+def print_table(rows: Sequence[Row], title: str) -> None:
+    for row in rows:
+        print(f"{describe(row.run)}: {statistics.mode(each.choice for each in row.timed) or row.run.strategy}")
+    print(f"\n| {title} | steps | test loss | start-up, s | seconds | one site, s | range | speed-up |")
+    print("|---|" + "---:|" * 7)
+    for row in rows:
+        loss, seconds, start_up = (statistics.median(each[index] for each in row.timed) for index in range(3))
+        times = f"{start_up:.1f} | {seconds:.1f} | {statistics.median(row.alone):.1f}"
+        ratios = f"{row.speed_ups[0]:.2f} to {row.speed_ups[-1]:.2f} | {statistics.median(row.speed_ups):.2f}"
+        print(f"| {name(row.run)} | {row.run.steps:,} | {loss:.3f} | {times} | {ratios} |")
 
 
-def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
-    """Draw the seconds in which each library reaches `target` with its best optimizer."""
+def draw(rows: Sequence[Row], title: str, path: Path) -> None:
+    """Draw the speed-ups with the first optimizer."""
     from matplotlib.figure import Figure
 
-    seconds: dict[str, float] = {}
-    for outcome in sorted(outcomes, key=lambda each: each.seconds):
-        if math.isfinite(outcome.seconds):
-            library = outcome.run.library
-            seconds.setdefault(library if library == ALONE else f"two sites, {library}", outcome.seconds)
-    figure = Figure((6.4, 0.8 + 0.35 * len(seconds)), layout="constrained")
+    rows = [row for row in rows if row.run.optimizer == rows[0].run.optimizer]
+    ratios = {f"{row.run.sites} sites, {row.run.library}": statistics.median(row.speed_ups) for row in rows}
+    ratios = dict(sorted((ratios | {ALONE: 1.0}).items(), key=lambda pair: pair[1]))
+    figure = Figure((6.4, 0.8 + 0.35 * len(ratios)), layout="constrained")
     axes = figure.subplots()
-    bars = axes.barh(
-        list(seconds), list(seconds.values()), color=["#0072b2" if OURS in x else "#9aa4ad" for x in seconds]
-    )
-    axes.bar_label(bars, fmt="%.0f s", padding=4)
-    axes.set_title(f"Estimated time to a test loss of {target:.2f} (shorter is better)", loc="left", fontsize=11)
-    axes.set(xticks=[], xlabel="simulated steps × measured seconds per step", xmargin=0.1)
-    axes.invert_yaxis()
+    bars = axes.barh(list(ratios), list(ratios.values()), color=["#0072b2" if OURS in x else "#9aa4ad" for x in ratios])
+    axes.bar_label(bars, fmt="%.2f", padding=4)
+    axes.set_title("Speed to the same test loss (longer is better)", loc="left", fontsize=11)
+    axes.set(xticks=[], xlabel=f"whole runs, {title}", xmargin=0.1)
     axes.spines[["top", "right", "bottom"]].set_visible(False)
     figure.savefig(path)
 
@@ -272,48 +237,31 @@ def draw(outcomes: Sequence[Outcome], target: float, path: Path) -> None:
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_rig_option(parser)
-    parser.add_argument(
-        "--out", type=Path, help="Directory for the results and the chart. Default: a new temporary one."
-    )
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--steps", type=int, help="Default: 240, or 120 with --quick.")
-    parser.add_argument("--timed-steps", type=int, default=12, help="Least number of steps that are timed.")
-    parser.add_argument("--turns", type=int, help="Timings of each candidate. Default: 5, or 3 with --quick.")
-    parser.add_argument("--model", default=MODEL)
-    parser.add_argument("--batch-size", type=int, default=16)
-    parser.add_argument("--mbit", type=int, default=20)
+    parser.add_argument("--out", type=Path, help="Directory for the results and the chart. Default: a temporary one.")
+    parser.add_argument("--quick", action="store_true", help="Do not tune, and take one seed.")
+    parser.add_argument("--tune-only", action="store_true", help="Stop before the runs that need an idle machine.")
+    parser.add_argument("--paced", action="store_true", help=f"Train a smaller model in steps of {PACE} s.")
+    parser.add_argument("--sites", type=int, nargs="+", help="Default: 2, or 2, 4 and 8 with --paced.")
+    parser.add_argument("--steps", type=int, help="Of each site with Muon. Default: 160, or 240 with --paced.")
+    parser.add_argument("--seeds", type=int, help="Default: 3.")
+    parser.add_argument("--model")
+    parser.add_argument("--batch-size", type=int, help="Default: 16, or 8 with --paced.")
+    parser.add_argument("--mbit", type=float, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
-    parser.add_argument(
-        "--libraries", nargs="+", choices=list(VARIANTS)[1:], help="Default: DDP, Anabranch and, with --rig, torchft."
-    )
-    parser.add_argument("--only-muon", action="store_true", help="Leave out all runs with AdamW.")
+    parser.add_argument("--libraries", nargs="+", choices=list(VARIANTS), help="Default: all that can run.")
+    parser.add_argument("--optimizers", nargs="+", choices=["muon", "adamw"], default=["muon", "adamw"])
+    parser.add_argument("--only-muon", action="store_const", dest="optimizers", const=["muon"])
     options = parser.parse_args()
-    options.steps = options.steps or (120 if options.quick else 240)
-    if options.libraries is None:
-        # On loopback, torchft's servers would listen on all of this machine's addresses.
-        options.libraries = ["DDP", "torchft", OURS] if options.rig else ["DDP", OURS]
+    # On loopback, torchft's servers would listen on all of this machine's addresses.
+    libraries = list(VARIANTS) if options.rig else [OURS, "DDP"]
+    defaults = {"model": MODEL, "batch_size": 16, "steps": 160, "sites": [2], "libraries": libraries}
+    if options.paced:
+        defaults = {"model": SMALL_MODEL, "batch_size": 8, "steps": 240, "sites": [2, 4, 8], "libraries": [OURS]}
+    for option, value in (defaults | {"seeds": 1 if options.quick else 3}).items():
+        setattr(options, option, getattr(options, option) or value)
+    if options.paced and options.libraries != [OURS]:
+        parser.error("Only Anabranch can be paced. Remove --libraries.")
     return options
-
-
-def list_candidates(options: argparse.Namespace) -> list[list[Run]]:
-    """Return the variants of each candidate. The first candidate sets the target."""
-    return [
-        [
-            Run(
-                options.model,
-                options.batch_size,
-                library,
-                strategy,
-                1 + (library != ALONE),
-                optimizer,
-                RATES[optimizer],
-            )
-            for strategy in VARIANTS[library][: 1 if options.quick else None]
-        ]
-        for library in (ALONE, *options.libraries)
-        for optimizer in (("muon",) if options.only_muon else ("muon", "adamw"))
-        if not options.quick or optimizer == "muon" or library == ALONE
-    ]
 
 
 def main() -> int:
@@ -328,47 +276,19 @@ def main() -> int:
     options.out.mkdir(parents=True, exist_ok=True)
     if "torchft" in options.libraries:
         sys.path.append(str(install_torchft()))
-    results, candidates = Results(options.out / "time_to_loss.json"), list_candidates(options)
-    rivals = [run for variants in candidates if len(variants) > 1 for run in variants]
-    slowdowns = {run: measure_slowdown(run, results, options) for run in rivals}
+    torch.set_num_threads(1)
+    load_text("train")
+    processes = 2 * options.seeds * len(options.sites) if options.paced else len(os.sched_getaffinity(0))
     with (
-        multiprocessing.get_context("fork").Pool(len(os.sched_getaffinity(0))) as pool,
-        ThreadPool(8) as threads,  # Unlike an executor, it does not wait for its threads after Ctrl-C.
+        multiprocessing.get_context("fork").Pool(processes) as pool,
+        ThreadPool(32) as threads,  # Unlike an executor, it does not wait for its threads after Ctrl-C.
     ):
-
-        def score(run: Run) -> float:
-            if run.library == RELAYED:  # The path changes no weight.
-                run = replace(run, library=OURS)
-            return results.get("loss", run, partial(pool.apply, simulate, [run]))
-
-        def choose(variants: list[Run]) -> Run:
-            return variants[0] if options.quick else tune(variants, slowdowns, score, options)
-
-        runs = threads.map(choose, candidates)
-        target, *_ = threads.map(score, [replace(run, steps=guess_steps(run, options)) for run in runs])
-        lengths = threads.map(lambda run: find_steps(run, target, guess_steps(run, options), score), runs)
-    outcomes = [
-        Outcome(run, *found, seconds)
-        for run, found, seconds in zip(runs, lengths, time_in_turns(runs, results, options), strict=True)
-    ]
-
-    print(f"\n| to a test loss of {target:.3f} | rate | steps | seconds per step | seconds | speed-up |")
-    print("|---|" + "---:|" * 5)
-    for outcome in outcomes:
-        speed_up = outcomes[0].seconds / outcome.seconds
-        figures = f"{outcome.steps:,.0f} | {outcome.step_seconds:.3f} | {outcome.seconds:,.1f}"
-        print(f"| {describe(outcome.run)} | {outcome.run.rate} | {figures} | {speed_up:.2f} |")
-    draw(outcomes, target, options.out / "time_to_loss.png")
-    for library in () if options.quick else {OURS, "torchft"} & {*options.libraries}:
-        best = min((outcome for outcome in outcomes if outcome.run.library == library), key=lambda each: each.seconds)
-        if math.isfinite(best.steps):
-            run = replace(best.run, steps=complete_round(best.run, best.steps))
-            kind = f"real run at {describe_link(options)}"
-            loss, seconds, computing = results.get(kind, run, partial(confirm, run, options))
-            print(
-                f"On the hosts, {describe(run)} ended at {loss:.3f} after {run.steps:,} steps. They took "
-                f"{seconds:,.1f} s, of which training computed for {computing:,.1f} s."
-            )
+        benchmark = Benchmark(options, pool)
+        rows = benchmark.measure(threads)
+    if rows:
+        title = "paced, " * options.paced + str(benchmark.link)
+        print_table(rows, title)
+        draw(rows, title, options.out / ("paced.png" if options.paced else "time_to_loss.png"))
     return 0
 
 

@@ -131,7 +131,9 @@ def test_regression_tables_of_different_scales_beat_each_sites_own_model(job, tm
     for name in job.runs:
         job.run(f"train {name}.csv {options} --out alone-{name}")
     runs = ("runs/east", "runs/west", "alone-east", "alone-west")
-    east, west, *alone = (job.evaluate(run, "--data pooled.csv")["regression"]["root_mean_squared_error"] for run in runs)
+    east, west, *alone = (
+        job.evaluate(run, "--data pooled.csv")["regression"]["root_mean_squared_error"] for run in runs
+    )
     assert east == pytest.approx(west)
     assert east < 0.7 * min(alone)
     assert job.evaluate("runs/west")["regression"]["root_mean_squared_error"] < min(alone)

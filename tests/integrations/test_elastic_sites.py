@@ -272,7 +272,7 @@ def abandon_job(coordinator, saved_at, crashed_at):
         at_step(saved_at, lambda replica: states.append(replica.state_dict())), at_step(crashed_at, crash)
     )
     with pytest.raises(Crash):
-        train(coordinator, 0, min_replicas=1, before_step=hook)
+        train(coordinator, 0, min_replicas=1, before_step=hook, steps=32)
     return states[0]
 
 

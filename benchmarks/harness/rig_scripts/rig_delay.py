@@ -33,6 +33,7 @@ class Port:
     """A host's connection to the switch. Its link is busy in each direction until the given time."""
 
     tap: int
+    bytes_per_second: float
     sending_until: float = 0.0
     receiving_until: float = 0.0
     queue: deque[tuple[float, bytes]] = field(default_factory=deque)  # frames for the host, with their arrival times
@@ -42,10 +43,9 @@ class Port:
 class Switch:
     """Ethernet switch that holds each frame for its time on the sender's and the receiver's link, plus a delay."""
 
-    def __init__(self, taps: list[int], delay_seconds: float, bytes_per_second: float) -> None:
-        self._ports = {get_mac_address(number): Port(tap) for number, tap in enumerate(taps)}
+    def __init__(self, taps: list[int], delay_seconds: float, rates: list[float]) -> None:
+        self._ports = {get_mac_address(number): Port(tap, rates[number]) for number, tap in enumerate(taps)}
         self._delay_seconds = delay_seconds
-        self._bytes_per_second = bytes_per_second
         self.dropped_frames = 0
 
     def forward_forever(self) -> None:
@@ -74,7 +74,7 @@ class Switch:
             self._queue_frame(frame, sender)
 
     def _queue_frame(self, frame: bytes, sender: Port) -> None:
-        wire_seconds = len(frame) / self._bytes_per_second
+        wire_seconds = len(frame) / sender.bytes_per_second
         sender.sending_until = max(sender.sending_until, time.perf_counter()) + wire_seconds
         addressee = self._ports.get(frame[:6])
         receivers = [addressee] if addressee else [port for port in self._ports.values() if port is not sender]
@@ -82,7 +82,8 @@ class Switch:
             if receiver.queued_bytes > MAX_QUEUED_BYTES:
                 self.dropped_frames += 1
                 continue
-            receiver.receiving_until = max(receiver.receiving_until + wire_seconds, sender.sending_until)
+            begins = max(receiver.receiving_until, sender.sending_until - wire_seconds)
+            receiver.receiving_until = max(begins + len(frame) / receiver.bytes_per_second, sender.sending_until)
             receiver.queue.append((receiver.receiving_until + self._delay_seconds, frame))
             receiver.queued_bytes += len(frame)
 
@@ -164,13 +165,15 @@ def main() -> None:
     parser.add_argument("hosts", type=int, help="Number of hosts.")
     parser.add_argument("delay_ms", type=float, help="One-way delay in milliseconds.")
     parser.add_argument("mbit", type=float, help="Speed of each link in Mbit/s.")
+    parser.add_argument("last_mbit", type=float, nargs="?", help="Speed of the last host's link. Default: the same.")
     options = parser.parse_args()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
     with ExitStack() as cleanup:
         taps = [create_host(number, options.hosts, cleanup) for number in range(options.hosts)]
         write_hostfile(options.hosts)
-        switch = Switch(taps, options.delay_ms / 1e3, options.mbit * 1e6 / 8)
+        speeds = [options.mbit] * (options.hosts - 1) + [options.last_mbit or options.mbit]
+        switch = Switch(taps, options.delay_ms / 1e3, [mbit * 1e6 / 8 for mbit in speeds])
         with suppress(KeyboardInterrupt):
             print("The hosts are up.", flush=True)
             switch.forward_forever()

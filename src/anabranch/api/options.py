@@ -48,7 +48,7 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
 
 
 _SCHEDULE_OFF = {"schedule": "constant", "warm_up": 0, "warm_up_steps": 0}
-_OPTIMIZER_OPTIONS = ("learning_rate", "momentum", "decay", "weight_decay", "beta2")
+_OPTIMIZER_OPTIONS = ("learning_rate", "momentum", "decay", "weight_decay", "beta2", "muon_momentum")
 _APPLIED_TO_FUNCTIONS = ("clip_norm", "epochs", "steps", *_SCHEDULE_OFF)  # fields of `Rule`
 
 

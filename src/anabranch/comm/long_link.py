@@ -86,6 +86,11 @@ class LinkMeter:
         """Return the totals so far."""
         return LinkUsage(self._sent, self._seconds + (time.perf_counter() - self._since) * bool(self._transfers))
 
+    def discard_seconds(self, since: LinkUsage) -> None:
+        """Forget the time after the reading `since`, in which the transfers have only waited for another rank."""
+        with self._lock:
+            self._seconds, self._since = since.seconds, time.perf_counter()
+
     def begin(self, sent: int = 0) -> None:
         """Count the start of a transfer that sends `sent` bytes."""
         with self._lock:
@@ -140,6 +145,10 @@ class LongLink(ABC):
         rows, request = self._start_gathering(x)
         request.wait()
         return rows
+
+    def start_small_gather(self, x: Tensor) -> tuple[Tensor, Request]:
+        """Start `gather_small`, and return the rows that the request will fill."""
+        return self._start_gathering(x)
 
     def start_small_allreduce(self, x: Tensor, op: Op) -> Request:
         """Start reducing `x`, of at most `SMALL_BYTES`, over all ranks in place. The caller may drop the request."""

@@ -49,6 +49,7 @@ class Behavior:
         allreduce_in_short_runs: Replace the default strategy if it would synchronize only at the end of the run.
         suited_outer_settings: Choose the outer settings of a language model's DiLoCo for the length of the run.
         binary_two_values: For an RBM or a DBN, map a column or an array with only two values to 0 and 1.
+        suited_period: Fit DiLoCo's default period to the length of the run, and its outer momentum to the period.
     """
 
     line_by_line_tables: bool = False
@@ -74,6 +75,7 @@ class Behavior:
     allreduce_in_short_runs: bool = True
     suited_outer_settings: bool = True
     binary_two_values: bool = True
+    suited_period: bool = True
 
 
 CURRENT = Behavior()

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
 from anabranch.integrations.compat import find_averaged_model
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.notices import notice
@@ -53,7 +54,7 @@ class SpreadCallback(Callback):
         >>> lightning.Trainer(devices=2, callbacks=callbacks).fit(module, loader)  # doctest: +SKIP
     """
 
-    def __init__(self, strategy: StrategyLike = "allreduce", *, strict: bool = True, **options: Any) -> None:
+    def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self._loaded: list[Tensor] | None = None  # None unless the trainer resumes

@@ -26,6 +26,7 @@ from anabranch.integrations.compat import (
     get_output_folder,
 )
 from anabranch.integrations.ddp_sites import DDPSite
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
 from anabranch.integrations.spread.interface import Spread
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike
@@ -60,7 +61,7 @@ class SpreadCallback(TrainerCallback):
         >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
     """
 
-    def __init__(self, strategy: StrategyLike = "allreduce", *, strict: bool = True, **options: Any) -> None:
+    def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self._tokens_seen: int | None = None

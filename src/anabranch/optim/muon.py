@@ -2,7 +2,7 @@
 
 The algorithm is that of `torch.optim.Muon` with `adjust_lr_fn="match_rms_adamw"`. For a matrix W of m x n weights:
 
-    M ← μ M + (1 - μ) G                      μ = 0.95
+    M ← μ M + (1 - μ) G                      μ = 0.95 by default
     O ← NewtonSchulz(μ M + (1 - μ) G)        Nesterov momentum, with all singular values brought close to 1
     W ← W - η λ W - 0.2 √max(m, n) η O       the factor gives O the size of AdamW's updates, so both share η
 
@@ -25,7 +25,6 @@ from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.settings import RuleSettings
 
-_MOMENTUM = 0.95
 _ITERATIONS, _EPSILON = 5, 1e-7
 _GRAM_ITERATIONS = 2, 3  # Rounding errors grow in a Gram matrix, so it is computed again in between.
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
@@ -108,8 +107,8 @@ class Muon(FlatOptimizer):
         weights, gradients, momenta = (torch.split(x, self._sizes) for x in flat)
 
         def advance_momentum(index: int) -> Tensor:
-            momenta[index].lerp_(gradients[index], 1 - _MOMENTUM)
-            return gradients[index].lerp(momenta[index], _MOMENTUM).view(self._shapes[index])
+            momenta[index].lerp_(gradients[index], 1 - self._rule.muon_momentum)
+            return gradients[index].lerp(momenta[index], self._rule.muon_momentum).view(self._shapes[index])
 
         def apply_update(index: int, update: Tensor) -> None:
             matrix = weights[index].view(update.shape)

@@ -41,6 +41,7 @@ class Rule(RuleSettings):
         steps: Length of the schedule in updates, including the warm-up. The rate then changes after every update, as
             with the schedules of transformers, and `epochs` does not affect it.
         warm_up_steps: Number of updates in which the learning rate rises linearly from zero.
+        muon_momentum: Momentum of the matrices that Muon updates.
 
     Raises:
         UsageError: If a setting is unknown or out of range.

@@ -12,6 +12,7 @@ Decay = Literal["all", "weights"]
 WEIGHT_DECAY = 0.01
 """The default weight decay of AdamW, the same as in torch."""
 BETA_2 = 0.999
+MUON_MOMENTUM = 0.95
 ADAMS = ("adam", "adamw", "muon")
 """The optimizers that keep Adam's two moments. Muon does so for the parameters that it leaves to AdamW."""
 DECAYING = ("adamw", "muon")
@@ -39,6 +40,7 @@ class RuleSettings:
     weight_decay: float = WEIGHT_DECAY
     steps: int | None = None
     warm_up_steps: int = 0
+    muon_momentum: float = MUON_MOMENTUM
 
     def __post_init__(self) -> None:
         if self.name not in get_args(RuleName):
@@ -52,7 +54,7 @@ class RuleSettings:
             raise UsageError(f"The {self.schedule} schedule requires a number of epochs. Pass Rule(..., epochs=N).")
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
             raise UsageError(f"The learning rate must be a positive number, but got {self.learning_rate}.")
-        for value in (self.momentum, self.early_momentum):
+        for value in (self.momentum, self.early_momentum, self.muon_momentum):
             if not 0 <= value < 1:
                 raise UsageError(f"Momentum must be in [0, 1), but got {value}.")
         if not (0 <= self.beta_1 < 1 and 0 <= self.beta_2 < 1):

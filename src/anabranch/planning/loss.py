@@ -97,7 +97,11 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, s
     if type(strategy) is Allreduce and (exchange.codec in (NONE, "bf16") or workers == 1):
         return LossCost(0.0, 1.0, (1.0, 1.0))
     is_poor = exchange.rate_rounds(steps) != "enough"
-    if type(strategy) not in (DiLoCo, StreamingDiLoCo) or exchange.codec not in CODECS:
+    if (
+        type(strategy) not in (DiLoCo, StreamingDiLoCo)
+        or exchange.codec not in CODECS
+        or getattr(strategy, "carry", False)
+    ):
         return LossCost(gap="no law covers the strategy or its codec", is_known_to_be_poor=is_poor)
     assert isinstance(strategy, DiLoCo | StreamingDiLoCo)
     size, period = profile.parameters, strategy.every

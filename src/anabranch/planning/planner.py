@@ -169,7 +169,7 @@ class Planner:
         if not self.unequal:
             return candidate
         # `train` would take the number of parts of the data for that of the sites.
-        chosen = choose_outer_settings(math.ceil(steps / strategy.every), workers)
+        chosen = choose_outer_settings(math.ceil(steps / strategy.every), workers, strategy.every)
         return candidate._replace(outer=dict(zip(OUTER_OPTIONS, chosen, strict=True)))
 
     def _bound_rank(self, candidate: Candidate) -> tuple[bool, bool, bool, float]:

@@ -32,7 +32,6 @@ from anabranch.strategies.registry.declaration import get_capabilities
 from anabranch.strategies.runtime.shard import Shard
 from anabranch.strategies.runtime.stopping import FixedEpochs
 from anabranch.strategies.runtime.task_state import Scope
-from anabranch.strategies.sync.fragments import Fragments
 from anabranch.training.plans import TRAINING
 from anabranch.types import Batch
 
@@ -97,7 +96,7 @@ class RoundSimulator:
         strategy = self.strategy
         if type(strategy) is not StreamingDiLoCo or strategy.outer_optimizer or self.topology.cluster.stragglers:
             return self
-        schedule = Fragments.create(strategy.every, strategy.fragments, strategy.delay)
+        schedule = strategy.make_schedule()
         if schedule.count <= _FEW_FRAGMENTS or 2 * schedule.every % schedule.count:
             return self
         shorter = replace(strategy, every=2 * schedule.every // schedule.count, fragments=2, delay=schedule.delay)

@@ -7,7 +7,6 @@ from anabranch.comm.compression.chunks import BLOCK
 from anabranch.planning.loss import CODECS, MAX_DELAY, MIN_ROUNDS, PERIODS
 from anabranch.planning.topology import Topology
 from anabranch.strategies import DiLoCo, StreamingDiLoCo
-from anabranch.strategies.sync.fragments import Fragments
 
 _DELAYS = (MAX_DELAY, 2)  # The first hides more latency. The second divides evenly among the two messages of a mean.
 _ROUND_NUMBER = 10
@@ -62,6 +61,6 @@ def bound_step(strategy: DiLoCo | StreamingDiLoCo, parameters: int, topology: To
     sending: float = size / getattr(topology.merge_workers().network, topology.link_key).bandwidth
     hidden = 0.0
     if isinstance(strategy, StreamingDiLoCo):
-        schedule = Fragments.create(strategy.every, strategy.fragments, strategy.delay)
+        schedule = strategy.make_schedule()
         hidden = schedule.count * schedule.delay * compute
     return compute + max(0.0, sending - hidden) / strategy.every

@@ -27,9 +27,20 @@ if TYPE_CHECKING:
         format_difference,
         hash_text,
         make_definition_error,
+        parse_choice,
         shorten,
     )
-    from anabranch.sites.log.job import CLOSING, ENDING, HASH_BITS, REGULAR, Position, make_token
+    from anabranch.sites.log.job import (
+        CLOSING,
+        ENDING,
+        HASH_BITS,
+        REGULAR,
+        Commit,
+        Position,
+        get_name,
+        get_size,
+        make_token,
+    )
     from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import StepClock, describe_balance
     from anabranch.sites.log.verdicts import Arrival
@@ -67,6 +78,7 @@ __all__ = [
     "REGULAR",
     "UNKNOWN_MODEL",
     "Arrival",
+    "Commit",
     "Coordinator",
     "DefinedJob",
     "Hooks",
@@ -102,10 +114,13 @@ __all__ = [
     "find_relay",
     "find_token_address",
     "format_difference",
+    "get_name",
+    "get_size",
     "hash_text",
     "is_relay_address",
     "make_definition_error",
     "make_token",
+    "parse_choice",
     "parse_relay_address",
     "shorten",
 ]
@@ -114,8 +129,8 @@ export_lazily(
     __name__,
     {
         "sites.definition": "LOCAL MAX_DEFINITION_BYTES JobDefinition Property Scalar compare_properties "
-        "format_difference hash_text make_definition_error shorten",
-        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Position make_token",
+        "format_difference hash_text make_definition_error parse_choice shorten",
+        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",
         "sites.log.pace": "StepClock describe_balance",
         "sites.log.verdicts": "Arrival",

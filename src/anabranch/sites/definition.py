@@ -98,6 +98,16 @@ class JobDefinition:
         return differences | compare_properties(self.properties, job.properties)
 
 
+def parse_choice(text: str) -> dict[str, Scalar]:
+    """Return the options in the `choice` of a commit, which complete the job's definition, or raise a `UsageError`."""
+    try:
+        content = {"choice": json.loads(text or "{}")}
+    except (ValueError, RecursionError):
+        raise make_definition_error("its choice is not JSON") from None
+    _check_entries(content, "choice", _MAX_OPTIONS, _is_scalar)
+    return dict(content["choice"])
+
+
 def compare_properties(own: Mapping[str, Property], job: Mapping[str, Property]) -> dict[str, str]:
     """Return a phrase for each property that a site and its `job` both have, and in which they differ."""
     differences = {}

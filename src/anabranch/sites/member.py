@@ -21,6 +21,7 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
 from anabranch.errors import UsageError
+from anabranch.sites.definition import parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
@@ -125,6 +126,7 @@ class Membership:
 
     Attributes:
         log: The membership log: an entry for each round of this site, and for each of its admissions.
+        max_log: The number of the latest entries that `log` keeps, or None for all.
         has_left: Whether the site has ended its training while the others continue.
         is_left_out: Whether the site's update had no part in the last round, because it was not finite or too large.
         is_following: Whether the site has received a state, and applies the later rounds before it becomes a member.
@@ -158,6 +160,7 @@ class Membership:
         self._has_deadline = settings.deadline is not None  # whether any member has one
         self._refreshed_at = 0.0
         self.log: list[Record] = []
+        self.max_log: int | None = None
         self._is_provisional = True  # until the site has loaded a state or has begun to train
         self._record = record or self.log.append
         self._blocked_since: float | None = None
@@ -213,6 +216,7 @@ class Membership:
             base: A hash of the trained model from which the state began, or "" for none. Default: as before.
         """
         self._hooks = hooks
+        self.protocol.exchanger.forget()
         self.protocol.links.layout = layout
         self.protocol.transfer.max_bytes = max_bytes
         self.protocol.admission.restore(position, base)
@@ -377,6 +381,7 @@ class Membership:
         assert last is not None
         self.protocol.admission.adopt(job, has_contributed=True)
         self.progress.end_round(job.position.round)
+        is_new_choice = last.choice and not (self.last and self.last.choice == last.choice)
         self.last = last
         self._is_late = False
         rejected = [member for member, weight in last.weights.items() if not weight and last.arrivals[member].share]
@@ -394,6 +399,8 @@ class Membership:
             self.protocol.wait_for_members_to_finish(list(last.weights))
         elif pending.proposal.length:
             entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": dropped}
+            if is_new_choice:
+                entry["choice"] = parse_choice(last.choice)
             work = {get_name(site): [x.share, x.batch, x.step_seconds] for site, x in last.arrivals.items()}
             self._log("round", **entry, work=work, parent=before.history, waited=round(self._system.now() - began, 3))
         return outcome.result, _compute_mean_weight(last)
@@ -635,6 +642,8 @@ class Membership:
     def _log(self, kind: str, **entry: object) -> None:
         _, number, history = self.position
         self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})
+        if self.max_log:
+            del self.log[: -self.max_log]
 
 
 def _compute_mean_weight(commit: Commit) -> float:

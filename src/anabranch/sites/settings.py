@@ -61,7 +61,7 @@ def check_fixed_options(min_replicas: int | None, deadline: float | None, addres
     if is_relay_address(address):
         raise UsageError(
             "allreduce cannot run through the relay at an https:// address, since each step would cross it. Use "
-            "diloco, or a coordinator without keys in a private network."
+            "auto or diloco, or a coordinator without keys in a private network."
         )
     if min_replicas is None:
         raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")

@@ -20,6 +20,8 @@ has the fragments of the full model, and each rank synchronizes its share of the
 
 Θ_p, its momentum and the compression residual are needed only during fragment p's turn. With `offload`, they spend the
 other steps in a file.
+
+With `carry`, the merge of `sync/carry.py` replaces line 12.
 """
 
 import warnings
@@ -31,6 +33,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, make_codec
+from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule, Shapes
 from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
@@ -55,8 +58,11 @@ from anabranch.strategies.sync.outer import (
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import compress_option, compute_example_weight, weight_option
 from anabranch.types import Step
-from anabranch.utils.fields import DefaultTrue, check_ranges, option
+from anabranch.utils.fields import DefaultFloat, DefaultTrue, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile
+
+_RATE = DefaultFloat(0.4)
+_MOMENTUM = DefaultFloat(0.9)
 
 
 @declared(
@@ -82,30 +88,59 @@ class StreamingDiLoCo:
         below=1,
         paper="α",
     )
-    outer_learning_rate: float = rate_option(0.4)
-    outer_momentum: float = momentum_option(0.9)
+    outer_learning_rate: float = rate_option(_RATE)
+    outer_momentum: float = momentum_option(_MOMENTUM)
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
     offload: bool = offload_option(DefaultTrue(), "on (CPU) or off (GPU)")
+    carry: bool = option(
+        False, "keep all progress made during the delay, in place of mixing; the default delay is then 1"
+    )
 
     def __post_init__(self) -> None:
         check_ranges(self)
         make_codec(self.compress)
         check_outer_optimizer(self)
-        Fragments.create(self.every, self.fragments, self.delay)
+        self.make_schedule()
+        if not self.carry:
+            return
+        for name in ("mixing", "outer_optimizer"):
+            if getattr(self, name) is not None:
+                raise UsageError(f"{flag('carry')} cannot be combined with {flag(name)}. Remove one of them.")
+        # The published values suit mixing with long periods. This merge starts from plain averaging.
+        if self.outer_learning_rate is _RATE:
+            object.__setattr__(self, "outer_learning_rate", 1.0)
+        if self.outer_momentum is _MOMENTUM:
+            object.__setattr__(self, "outer_momentum", 0.0)
+
+    def make_schedule(self) -> Fragments:
+        """Return the steps at which the fragments are sent and received."""
+        return Fragments.create(self.every, self.fragments, self.delay, carries=self.carry)
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
         exchange = describe_rounds(self.every, self.compress, self.outer_optimizer).with_elastic_sites()
-        plan = Fragments.create(self.every, self.fragments, self.delay)
+        plan = self.make_schedule()
         steps = {(plan.send_step(p) + wait) % self.every for p in range(plan.count) for wait in (0, plan.delay)}
         # A weight's turn depends on its fragment, so a part must know its place in the full model.
         return replace(exchange, elementwise=False, weight_steps=frozenset(steps))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""
-        w, plan = task.objective.weights, Fragments.create(self.every, self.fragments, self.delay)
+        return self._run_with_carry(task, comm) if self.carry else self._run_with_mixing(task, comm)
+
+    def _run_with_carry(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        from anabranch.strategies.sync.carry import Chooser, train_with_carry  # Other runs need not load these.
+        from anabranch.strategies.sync.choice import Choice
+
+        plan = self.make_schedule()
+        outer = (self.outer_learning_rate, self.outer_momentum)
+        choice = Choice(plan.every, plan.count, plan.delay, self.compress, *outer)
+        return train_with_carry(task, comm, self, Chooser(choice))
+
+    def _run_with_mixing(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        w, plan = task.objective.weights, self.make_schedule()
         blocks = locate_blocks(comm, shapes := task.objective.shapes() or [w.shape])
         comm.broadcast(w, root=0)
         task.keep("weights", w)
@@ -122,8 +157,8 @@ class StreamingDiLoCo:
 
         def sent_ago(steps: int) -> list[_Fragment]:
             """Return a list of the weight fragments (at most one) that were sent exactly `steps` training steps ago."""
-            turn = plan.latest_turn(task.steps - steps)
-            return [parts[turn % plan.count]] if turn >= 0 and plan.send_step(turn) == task.steps - steps else []
+            number = plan.find_sent(task.steps - steps)
+            return [] if number is None else [parts[number]]
 
         def after_step() -> None:
             for part in sent_ago(plan.delay) if plan.delay else ():  # 9, before the next fragment is sent

@@ -62,7 +62,7 @@ from anabranch.training.inspection.label_counting import find_label_counter
 from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.language import check_model_fits
 from anabranch.training.muon import describe_muon
-from anabranch.training.outer_settings import resolve_outer_settings
+from anabranch.training.outer_settings import resolve_outer_settings, resolve_period
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
@@ -114,8 +114,10 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     config = resolve_strategy(config, dataset.examples)
     config = prepare_user_optimizer(config, meta_model, user_objects)
     no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
+    given_period = config.parallel.every
     config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
     config = resolve_epoch_steps(config, dataset.examples)
+    config = resolve_period(config, meta_model, dataset.examples, given_period)
     config = resolve_outer_settings(config, meta_model, dataset.examples)
     if config.parallel.processes:
         cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count

@@ -26,6 +26,7 @@ from anabranch.sites import (
     Record,
     SiteProcesses,
     find_coordinator,
+    parse_choice,
 )
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
@@ -126,11 +127,11 @@ class SiteRun:
             membership = self._open(strategy, module, self._define_job(strategy, network, task))
             undo.callback(membership.close)
             base = self._find_base(task)
-            journal.store_job(lambda: {"definition": membership.settings.definition.to_json(), "base": membership.base})
             journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
             membership.progress.report_length(task.total_steps)
             batch = task.shard.batch_size
             sites = ElasticGroup(membership, partial(list_buffers, network), undo, len(task.shard), batch)
+            journal.store_job(partial(_describe_job, sites))
 
             def begin_wait() -> None:
                 self.display.exclude_wait()
@@ -263,6 +264,13 @@ class SiteRun:
             self.journal.record_round(entry)
         if self.folder and self.ranks.rank == 0:
             self.folder.append_membership(entry)
+
+
+def _describe_job(sites: ElasticGroup) -> dict[str, Any]:
+    """Return what a checkpoint stores of the job. The options of its definition include what `auto` has chosen."""
+    definition = sites.membership.settings.definition
+    options = {**definition.options, **parse_choice(sites.choice)}
+    return {"definition": replace(definition, options=options).to_json(), "base": sites.membership.base}
 
 
 def _continue_at(state: TaskState, task: Task) -> TaskState:

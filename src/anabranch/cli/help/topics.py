@@ -9,6 +9,7 @@ from anabranch.cli.help.sections import Section, select_options
 from anabranch.errors import UsageError, unknown_name
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.strategies.registry.catalogue import CATALOGUE, find
+from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.arguments import find_values, list_custom_options
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import describe_strategies
@@ -43,8 +44,8 @@ GENERAL = {
 # The options that only the page of a general topic adds.
 ADVANCED = {
     "data": "categorical numeric header token-dtype tokenizer log-target sample-weight classes binarise augment rules",
-    "training": "init-from defaults warm-up warm-up-steps early-momentum early-epochs decay beta2 penalty stop "
-    "tolerance matmul compile",
+    "training": "init-from defaults warm-up warm-up-steps early-momentum early-epochs decay beta2 muon-momentum "
+    "penalty stop tolerance matmul compile",
     "distributed": "dirichlet-prior allreduce data-servers",
     "run": "preset test-each-epoch",
 }
@@ -150,7 +151,7 @@ class Topics:
         return {
             "General": ", ".join([*GENERAL, *SPECIAL, "strategies", "all"]),
             "A model": ", ".join(MODELS),
-            "A strategy": ", ".join([*CATALOGUE, "module:Class"]),
+            "A strategy": ", ".join([*CATALOGUE, AUTO, "module:Class"]),
             "An option": "its name without dashes, such as schedule",
         }
 
@@ -192,7 +193,7 @@ class Topics:
             ]
         if model := _find_model(name):
             return [self._describe_model(model)]
-        if STRATEGY_ALIASES.get(name, name) in CATALOGUE or is_import_path(name):
+        if STRATEGY_ALIASES.get(name, name) in (*CATALOGUE, AUTO) or is_import_path(name):
             return [self._describe_strategy(name)]
         option_name = {"lr": "learning-rate", "models": "model"}.get(name, name)
         if options := self._select(to_standard_name(option_name.replace("-", "_")).replace("_", "-")):

@@ -1,6 +1,6 @@
 """Bucketed averaging for two ranks, which exchange all values in one round."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -10,12 +10,14 @@ from anabranch.comm.base import (
     Request,
     RequestGroup,
     SizedTag,
+    exchanges_directly,
     get_virtual_time,
     has_long_link,
     is_native,
     start_allreduce,
     sums_in_background,
 )
+from anabranch.comm.compression.codec import Codec, allocate_message
 from anabranch.comm.compression.mean import BUCKET, BucketedMean
 from anabranch.comm.reduce import divide
 
@@ -25,6 +27,8 @@ _MAX_LENGTH, _MAX_DISTANT_LENGTH = 16 * BUCKET, 128 * BUCKET
 # MPI sends a long message only after a handshake, whose reply would queue behind the data that goes the other way. The
 # two directions would then take turns.
 _MESSAGE_LENGTH = 2**15
+_PART_BYTES = 32 << 10  # A relay forwards only whole parts, and each may take another connection.
+_MAX_PARTS = 4
 _MAX_BACKGROUND_BUCKETS = 96
 _LAST_LENGTH = 2**12  # No computation is left to hide the last bucket, so it is short.
 
@@ -38,6 +42,15 @@ def can_average_in_pair(comm: Communicator, like: Tensor) -> bool:
 def make_overlapped_mean(comm: Communicator, like: Tensor) -> BucketedMean:
     """Return the fastest uncompressed mean of tensors such as `like` [P] that become ready in parts."""
     return PairMean(comm, like) if can_average_in_pair(comm, like) else BucketedMean(comm, like)
+
+
+def make_prompt_mean(
+    comm: Communicator, like: Tensor, codec: Codec | None, charge: Callable[[int], None] | None = None
+) -> BucketedMean:
+    """Return a mean with the fewest rounds of messages. Its bits differ from `BucketedMean`'s only for two ranks."""
+    if comm.size == 2 and codec and not (like.is_meta or exchanges_directly(comm, like)):
+        return CompressedPairMean(comm, like, codec, charge)
+    return BucketedMean(comm, like, codec, charge)
 
 
 class PairMean(BucketedMean):
@@ -92,3 +105,42 @@ class _PairBucket:
         RequestGroup(self._requests).wait()
         (values, *received), self._rows, self._requests = self._rows, [], []
         divide(values.add_(received[0]) if received else values, 2)
+
+
+class CompressedPairMean(BucketedMean):
+    """A `BucketedMean` in which two ranks send each other whole compressed buckets, in one round."""
+
+    def __init__(self, comm: Communicator, like: Tensor, codec: Codec, charge: Callable[[int], None] | None) -> None:
+        super().__init__(comm, like, codec, charge)
+        self._shared = None
+        self._buckets = [_CompressedPairBucket(comm, x.start, x.stop, codec) for x in self._buckets]  # type: ignore[misc]
+
+
+class _CompressedPairBucket(_PairBucket):
+    def __init__(self, comm: Communicator, start: int, stop: int, codec: Codec) -> None:
+        super().__init__(comm, start, stop)
+        self._codec = codec
+
+    def expect(self, x: Tensor) -> None:
+        values = x[self.start : self.stop]
+        received = allocate_message(self._codec, values)
+        self._rows = [values, torch.empty_like(received), received]
+        self._requests = [self._comm.irecv(part, 1 - self._comm.rank, _TAG) for part in self._split(received)]
+
+    def begin(self, x: Tensor, error: Tensor) -> None:
+        if not self._rows:
+            self.expect(x)
+        values, sent, _ = self._rows
+        self._codec.encode(values, error[self.start : self.stop], sent)
+        self._requests += [self._comm.isend(part, 1 - self._comm.rank, _TAG) for part in self._split(sent)]
+
+    def _split(self, x: Tensor) -> Sequence[Tensor]:
+        return x.chunk(min(_MAX_PARTS, 1 + len(x) // _PART_BYTES))
+
+    def wait_for_means(self) -> None:
+        values, sent, received = self._rows
+        self._codec.decode(sent, values)  # Both ranks must add the same numbers.
+        RequestGroup(self._requests).wait()
+        self._codec.decode(received, other := torch.empty_like(values))
+        divide(values.add_(other), 2)
+        self._rows, self._requests = [], []

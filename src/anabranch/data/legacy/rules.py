@@ -25,7 +25,7 @@ STABLE_RULES = cast(Rules, DefaultInt(2))
 UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
 
-_RELEASE_0_4 = Behavior(binary_two_values=False)
+_RELEASE_0_4 = Behavior(binary_two_values=False, suited_period=False)
 _CHECKED = replace(
     _RELEASE_0_4,
     checked_token_files=False,

@@ -10,7 +10,7 @@ from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
 from anabranch.experiments.comparison.terms import Candidate, make_final_run
 from anabranch.optim import DEFAULT_RULE
-from anabranch.optim.settings import BETA_2, DECAYING
+from anabranch.optim.settings import BETA_2, DECAYING, MUON_MOMENTUM
 from anabranch.strategies.registry.declaration import rule_of
 from anabranch.strategies.registry.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
@@ -75,6 +75,8 @@ def _describe_optimizer(run: ResolvedRun) -> str:
         parts.append(f"weight decay {rule.weight_decay:g}")
     if rule.beta_2 != BETA_2 and not has_function:
         parts.append(f"beta2 {rule.beta_2:g}")
+    if rule.muon_momentum != MUON_MOMENTUM and not has_function:
+        parts.append(f"momentum {rule.muon_momentum:g}")
     parts.append("no clipping" if rule.clip_norm is None else f"clipping at norm {rule.clip_norm:.3g}")
     if run.user_objects.scheduler is not None:
         parts.append("your scheduler")

@@ -14,8 +14,12 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import SIGNED_RULE, capabilities_of, declared_flags, rule_of
+from anabranch.strategies.registry.declaration import AUTO, SIGNED_RULE, capabilities_of, declared_flags, rule_of
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
+from anabranch.utils.fields import DefaultStr
+
+DEFAULT_STRATEGY = DefaultStr("allreduce")
+"""The default of `spread` and the callbacks. Unlike an explicit "allreduce", it yields to "auto" for sites."""
 
 
 def check_examples(examples: int | None, strategy: Strategy) -> None:
@@ -38,6 +42,14 @@ def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> Non
                 f"{type(optimizer).__name__} keeps a second set of weights in its state, which {name} would not "
                 "synchronize. Use another optimizer, or the strategy 'allreduce'."
             )
+
+
+def with_optimizer_name(strategy: Strategy, optimizers: Sequence[Optimizer]) -> Strategy:
+    """Return `strategy`, which if it is auto now knows whether the loop uses Muon."""
+    uses_muon = any("muon" in type(each).__name__.lower() for each in optimizers)
+    if uses_muon and catalogue.name_of(strategy) == AUTO:
+        return cast(Strategy, replace(cast(Any, strategy), rule=replace(DEFAULT_RULE, name="muon")))
+    return strategy
 
 
 def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:

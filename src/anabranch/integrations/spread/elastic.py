@@ -5,7 +5,7 @@ import os
 import platform
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -41,7 +41,8 @@ from anabranch.sites import (
     make_token,
 )
 from anabranch.strategies import Strategy
-from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
 from anabranch.strategies.sync.model_meaning import describe_meaning
@@ -126,8 +127,7 @@ class ElasticOptions:
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
         own_name = coordinator.choose_name(self.site) if isinstance(coordinator, Relay) else self.site or default_name
         name = processes.broadcast_text(own_name)
-        job_options = _fetch_job_options(coordinator, name) if processes.rank == 0 else {}
-        options, strategy = self._adopt(json.loads(processes.broadcast_text(json.dumps(job_options))), parsed, strategy)
+        options, strategy = self._adopt(_fetch_job_options(coordinator, name, processes), parsed, strategy)
         membership = options._open(coordinator, name, processes, module, strategy)
         undo.callback(membership.close)
         while membership.settings.is_fixed:
@@ -217,13 +217,29 @@ class ElasticOptions:
         )
 
 
-def _fetch_job_options(coordinator: Coordinator | Relay, name: str) -> Mapping[str, Any]:
-    """Return the options of the job at `coordinator`, or none if it has no job now."""
-    # All processes of the site meet the same error when they connect.
-    with suppress(UsageError), closing(Lobby(coordinator, name, may_define=False)) as lobby:
-        if job := lobby.look():
-            return job.definition.options
-    return {}
+def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:
+    """Return the strategy of a site that has named none: allreduce if these arguments allow it, and otherwise auto."""
+    if store is not None and set(options) <= catalogue.find("allreduce").takes.keys():
+        with suppress(UsageError):
+            check_fixed_options(min_sites, deadline, store)
+            return "allreduce"
+    return AUTO
+
+
+def _fetch_job_options(coordinator: Coordinator | Relay, name: str, processes: SiteProcesses) -> Mapping[str, Any]:
+    """Return the options of the job at `coordinator`, or none if it has no job now. Collective."""
+    options: Mapping[str, Any] = {}
+    problem = ""
+    if processes.rank == 0:
+        try:
+            with closing(Lobby(coordinator, name, may_define=False)) as lobby:
+                if job := lobby.look():
+                    options = job.definition.options
+        except UsageError as error:
+            problem = error.marked
+    if problem := processes.broadcast_text(problem):
+        raise UsageError(problem)
+    return dict(json.loads(processes.broadcast_text(json.dumps(options))))
 
 
 def _find_ddp_group(module: nn.Module) -> dist.ProcessGroup | None:

@@ -17,7 +17,14 @@ from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
 from anabranch.comm.native import AllreduceMode
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
-from anabranch.integrations.spread.arguments import check_examples, check_optimizers, group_parameters, resolve_strategy
+from anabranch.integrations.spread.arguments import (
+    DEFAULT_STRATEGY,
+    check_examples,
+    check_optimizers,
+    group_parameters,
+    resolve_strategy,
+    with_optimizer_name,
+)
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
 from anabranch.integrations.spread.runner_group import RunnerGroup
 from anabranch.integrations.spread.setup import Setup
@@ -40,7 +47,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.copy_on_write import is_identical
-from anabranch.utils.fields import to_stored_options
+from anabranch.utils.fields import DefaultStr, to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor, to_local
@@ -68,7 +75,7 @@ _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickle
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
-    strategy: StrategyLike = "allreduce",
+    strategy: StrategyLike = DEFAULT_STRATEGY,
     *,
     steps_per_epoch: int | None = None,
     examples: int | None = None,
@@ -105,8 +112,10 @@ def spread(
 
     A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
 
-    With `survive` or `store`, sites may fail and join. This works with "averaging", "diloco", "streaming-diloco",
-    "bmuf" and "slowmo". Loop until `Spread.steps` reaches your limit, because it jumps when a site joins or is late.
+    With `survive` or `store`, sites may fail and join. This works with "auto", which measures the link and chooses its
+    own settings, and with "averaging", "diloco", "streaming-diloco", "bmuf" and "slowmo". Sites that name no strategy
+    and cannot use "allreduce" get "auto". Loop until `Spread.steps` reaches your limit, because it jumps when a site
+    joins or is late.
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
@@ -180,6 +189,10 @@ def spread(
             from anabranch.sites import find_token_address  # A loop without sites loads none of that package.
 
             store = find_token_address(token=token)
+        if isinstance(strategy, DefaultStr) and (survive or store is not None):
+            from anabranch.integrations.spread.elastic import choose_site_strategy
+
+            strategy = choose_site_strategy(store, min_sites, deadline, options)
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy)
@@ -232,7 +245,7 @@ def spread(
             return Spread(
                 module,
                 optimizers,
-                resolved_strategy,
+                with_optimizer_name(resolved_strategy, optimizers),
                 comm,
                 steps_per_epoch,
                 undo,
@@ -378,7 +391,7 @@ class Spread:
         """A list with an entry for each synchronization round of this site, and for each time it joined a running job.
 
         A round's entry has its "step" and its "contributors", the sites whose updates were averaged. The log is empty
-        unless `spread` was called with `survive` or `store`.
+        unless `spread` was called with `survive` or `store`. With "auto" or `carry`, it has the last 10,000 entries.
         """
         return self._elastic_group.membership.log if self._elastic_group else ()
 

@@ -104,11 +104,16 @@ class Forget(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class Arrive(_SiteEvent):
-    """Says at which step a member is ready to exchange, and how large its update is. `RoundProtocol` posts it."""
+    """Says at which step a member is ready to exchange, and how large its update is. `RoundProtocol` posts it.
+
+    Attributes:
+        choice: The strategy's settings for the following rounds, as JSON. Only the oldest member's count.
+    """
 
     kind = "arrive"
     attempt: str
     arrival: Arrival
+    choice: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

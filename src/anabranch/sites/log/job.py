@@ -110,6 +110,8 @@ class Commit(NamedTuple):
     `attempt` is the ID of the try that succeeded, since a round is repeated after a failure. `step` is the optimizer
     step of the round. `weights` maps each site's ID to its weight in the mean, and `dropped` maps the ID of each
     removed site to the reason for its removal. `arrivals` has the message with which each site began the round.
+    `choice` has the strategy's settings for the following rounds as JSON, or is "" if they are fixed. `has_followers`
+    tells that a newcomer was receiving the state or the rounds.
     """
 
     attempt: str
@@ -117,6 +119,8 @@ class Commit(NamedTuple):
     weights: dict[str, float]
     dropped: dict[str, str]
     arrivals: dict[str, Arrival] = {}  # noqa: RUF012
+    choice: str = ""
+    has_followers: bool = False
 
 
 class Transfer(NamedTuple):
@@ -213,6 +217,7 @@ class Job:
         due_step: The step of the current round if a member has called for it, and otherwise 0.
         arrivals: The message of each member that is ready to synchronize in this attempt.
         votes: The members that have finished averaging the updates in this attempt.
+        choice: The strategy's settings that the oldest member has last proposed. Only a commit puts them in force.
         roster: The sites that have heartbeats in the store, members or not, each with the ID of its `Hello`.
     """
 
@@ -243,6 +248,7 @@ class Job:
     arrivals: dict[str, Arrival] = field(default_factory=dict)
     votes: list[str] = field(default_factory=list)
     roster: dict[str, str] = field(default_factory=dict)
+    choice: str = ""
 
     @classmethod
     def from_log(cls, log: bytes, start: "Job | None" = None) -> "Job":
@@ -308,7 +314,9 @@ class Job:
                 return self._admit(event)
             # The others count only in the attempt that their sender knew, so a commit and a drop exclude each other.
             case Arrive(attempt=self.attempt) if event.site in self.members:
-                return replace(self, arrivals=self.arrivals | {event.site: event.arrival})._commit_if_complete()
+                choice = (event.choice or "") if event.site == self.members[0] else self.choice
+                arrivals = self.arrivals | {event.site: event.arrival}
+                return replace(self, arrivals=arrivals, choice=choice)._commit_if_complete()
             case Vote(attempt=self.attempt) if event.site in self.members:
                 return replace(self, votes=sorted({*self.votes, event.site}))._commit_if_complete()
             case Call(attempt=self.attempt) if event.site in self.arrivals:
@@ -396,8 +404,9 @@ class Job:
         weights = weigh_updates(arrivals, self.norm)
         accepted = [arrival for arrival, weight in zip(arrivals, weights, strict=True) if weight]
         by_site = dict(zip(self.members, weights, strict=True))
+        messages = dict(zip(self.members, arrivals, strict=True))
         last = Commit(
-            self.attempt, arrivals[0].step, by_site, self.dropped, {site: self.arrivals[site] for site in by_site}
+            self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, bool(self.transfers)
         )
         contributions = {get_name(site): last.arrivals[site] for site, weight in by_site.items() if weight}
         origin, number, history = self.position

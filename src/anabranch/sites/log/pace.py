@@ -41,6 +41,11 @@ class StepClock:
             self._durations.append(round(max(0.0, self._since - began), 6))
         return self._durations[-1] if self._durations else 0.0
 
+    def forget_fragments(self) -> None:
+        """Count the steps of all fragments from the oldest of their last rounds, since others now replace them."""
+        self._first = min(self._marks.values(), default=self._first)
+        self._marks = {}
+
     def end_round(self, fragment: object, steps: int) -> tuple[float, float]:
         """Return the share of the steps since the last round of `fragment` that was taken, and the time of a step."""
         earlier_steps, earlier_skipped = self._marks.get(fragment, self._first)

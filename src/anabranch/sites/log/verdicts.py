@@ -24,6 +24,9 @@ class Arrival(NamedTuple):
 
     The site has taken that `share` of the round's steps, each with `batch` examples (0 if that is not known) and in
     `step_seconds`. `rate` is its learning rate, if the outer step depends on that.
+
+    Its previous round has taken `round_seconds` until the commit, of which `data_seconds` lay between the last header
+    and the mean. Both are 0 if that round was not typical. The coordinator answers the site in `round_trip` seconds.
     """
 
     step: int
@@ -35,6 +38,9 @@ class Arrival(NamedTuple):
     batch: float = 0.0
     step_seconds: float = 0.0
     rate: float = 0.0
+    round_seconds: float = 0.0
+    data_seconds: float = 0.0
+    round_trip: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -44,16 +50,18 @@ def parse_arrival(values: Sequence[Any]) -> Arrival:
 
 
 class Header(NamedTuple):
-    """The message by which the sites check each other before they exchange updates.
+    """The message by which the sites check each other before they use each other's updates.
 
     `length` is the number of elements in its update. `sample` has checksums of a part of the weights that all sites
     should share, and `has_changed` tells that the process has itself seen them change since the last round.
+    `assumed_weight` is the weight with which it has already begun to send its update, or 0 if it has not.
     """
 
     arrival: Arrival
     length: int
     has_changed: bool
     sample: Sequence[float]
+    assumed_weight: float = 0.0
 
 
 def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[float]:

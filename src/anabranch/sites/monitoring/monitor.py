@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.sites.definition import JobDefinition, Scalar
+from anabranch.sites.definition import JobDefinition, Scalar, parse_choice
 from anabranch.sites.log.heartbeats import Heartbeat
 from anabranch.sites.log.job import Job, get_name, list_processes
 from anabranch.sites.log.pace import compute_shares, suggest_batches
@@ -86,7 +86,7 @@ class JobMonitor:
             "step": job.last.step if job.last else None,
             "total_steps": _find_total_steps(job, heartbeats),
             "members": len(members),
-            "options": _read_options(definition),
+            "options": _read_options(definition, job.last.choice if job.last else ""),
             "sites": rows,
             "balanced_batches": suggest_batches(present),
             "losses": [
@@ -144,9 +144,10 @@ class JobMonitor:
 
 
 @lru_cache(maxsize=1)
-def _read_options(definition: str | None) -> dict[str, Scalar]:
+def _read_options(definition: str | None, choice: str) -> dict[str, Scalar]:
     try:
         options = JobDefinition.parse(definition or "").options
+        options = {**options, **parse_choice(choice)}
     except UsageError:
         return {}
     return {to_standard_name(name): to_standard_value(name, value) for name, value in options.items()}

@@ -40,6 +40,7 @@ class Mesh:
 
     Attributes:
         meter: The record of the traffic.
+        has_followers: Whether a newcomer was receiving the rounds at the last commit. All sites agree on it.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Mesh:
         self.sites = list(sites)
         self.layout = layout
         self.meter = LinkMeter()
+        self.has_followers = False
         self._system = settings.system
         self._workers = workers
         paired = pair_ranks(sites, settings.site, settings.site_rank)

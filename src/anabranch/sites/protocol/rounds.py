@@ -7,28 +7,20 @@ stands still while they cannot be observed.
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
-
-from anabranch.comm.long_link import LongLink
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import Arrive, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position
-from anabranch.sites.log.verdicts import (
-    Arrival,
-    Header,
-    find_mismatches,
-    parse_arrival,
-    weigh_updates,
-)
 from anabranch.sites.protocol.admission import Admission
 from anabranch.sites.protocol.eviction import EvictionPolicy
+from anabranch.sites.protocol.exchange import Ballot, Exchanger, Mismatches
+from anabranch.sites.protocol.exchange import Proposal as Proposal
+from anabranch.sites.protocol.exchange import RoundFunction as RoundFunction
 from anabranch.sites.protocol.links import Connect, Links
-from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.stalls import StallTimer
 from anabranch.sites.protocol.state_transfer import Received, StateTransfer
 from anabranch.sites.protocol.transfer import (
@@ -43,32 +35,6 @@ from anabranch.sites.transport.direct.peers import Peers
 from anabranch.sites.transport.direct.store_client import StoreClient
 from anabranch.sites.transport.relay.tokens import Relay
 
-RoundFunction = Callable[[Mesh | None, float], Any]
-"""A function that computes a round's result over the links to the other members, which are None if there are none.
-
-Its second argument is this site's weight in the mean, which is 0 if its update is left out. It is called again if the
-round has to be repeated.
-"""
-
-
-class Proposal(NamedTuple):
-    """Everything that one process needs in order to take part in a synchronization round between sites.
-
-    `arrival` tells the other sites the site's step, and the weight and size of its update. `exchange` is the function
-    that sends the update and computes the round's result. `length` is the number of elements in the update. `sample`
-    has checksums of model weights that all sites should share, and `has_changed` tells that they have changed since the
-    last round. A site whose step, `length` or `sample` differs from those of the other sites is removed from the job.
-
-    `forward` returns what a newcomer needs of the result of `exchange`, or None if it cannot follow this round.
-    """
-
-    arrival: Arrival
-    length: int
-    sample: Sequence[float]
-    exchange: RoundFunction
-    has_changed: bool = False
-    forward: Callable[[Any], Mean | None] = lambda _: None
-
 
 class Committed(NamedTuple):
     """The outcome of a successful synchronization round between sites.
@@ -77,17 +43,6 @@ class Committed(NamedTuple):
     """
 
     job: Job
-    result: Any
-
-
-class _Mismatches(RuntimeError):
-    """An error for sites whose step or weights disagree with the others. Its argument maps site index to reason."""
-
-
-class _Ballot(NamedTuple):
-    """The `result` of the exchange in the `attempt` for which this process has voted."""
-
-    attempt: str
     result: Any
 
 
@@ -103,6 +58,7 @@ class RoundProtocol:
         links: The connections for the data.
         watcher: What the site waits for, and for how long it may.
         transfer: The transfers of the state from and to this process.
+        exchanger: The exchanges of the updates.
     """
 
     def __init__(self, settings: SiteSettings, position: Position) -> None:
@@ -117,6 +73,7 @@ class RoundProtocol:
         self.links = Links(settings, connect, self._workers)
         self.watcher = JobWatcher(self.client, self.admission, self.links, self._workers.closed)
         self.transfer = StateTransfer(settings, self._peers, self.admission, self.links, self.watcher, self._workers)
+        self.exchanger = Exchanger(self._site, self.client, self._workers)
         self._eviction = EvictionPolicy(settings, self._peers, self.watcher)
         self._failed_attempt = ""  # the last whose failure was logged
         self.client.on_poll = self._poll
@@ -183,6 +140,7 @@ class RoundProtocol:
         success. If the other sites have removed this one, rejoin and return their training state as `Received`, or
         return None if this site is already ending its training.
         """
+        proposal = self.exchanger.add_times(proposal)
         is_ending = proposal.arrival.phase != REGULAR
         attempt = None
         exchange = None
@@ -208,7 +166,9 @@ class RoundProtocol:
                 waiting_since = self.client.clock
                 continue
             if self._site not in job.arrivals and self.settings.site_rank == 0:
-                self.client.post(Arrive(attempt=job.attempt, site=self._site, arrival=proposal.arrival))
+                self.client.post(
+                    Arrive(attempt=job.attempt, site=self._site, arrival=proposal.arrival, choice=proposal.choice)
+                )
             arrived |= job.arrivals.keys()
             if self._eviction.drop_failed(job):
                 continue
@@ -225,7 +185,7 @@ class RoundProtocol:
             if exchange is None:
                 waiting_since = self.client.clock
             elif exchange.has_result:
-                ballot = _Ballot(job.attempt, exchange.future.result())
+                ballot = exchange.future.result()
                 if self._site not in job.votes:
                     self.client.post_together(Vote(attempt=job.attempt, site=self._site), self.settings.site_size)
             elif not self._eviction.drop_slow(job, arrived, waiting_since):
@@ -237,18 +197,19 @@ class RoundProtocol:
         self.admission.defend()
         self.transfer.poll()
 
-    def _is_committed(self, job: Job, ballot: _Ballot) -> bool:
+    def _is_committed(self, job: Job, ballot: Ballot) -> bool:
         """Return whether the last round of `job` is the attempt of `ballot`. Any other may have had another mean."""
         is_next_round = job.position.round == self.position.round + 1
         return is_next_round and job.last is not None and job.last.attempt == ballot.attempt
 
-    def _finish_round(self, job: Job, proposal: Proposal, ballot: _Ballot) -> Committed:
+    def _finish_round(self, job: Job, proposal: Proposal, ballot: Ballot) -> Committed:
         def make_mean() -> Mean | None:
             if proposal.arrival.phase != REGULAR:  # A newcomer cannot follow the last rounds.
                 return None
             return proposal.forward(ballot.result)
 
         trace(self.client.process, "takes the mean of the committed round %d", job.position.round)
+        self.exchanger.note_commit(job, ballot)
         self.admission.hold(job)
         self.admission.withdraw()
         self.transfer.forward_round(job, make_mean)
@@ -272,24 +233,10 @@ class RoundProtocol:
         return not (missing or awaits_state)
 
     def _start_exchange(self, job: Job, proposal: Proposal) -> StallTimer:
-        members_mesh = self.links.connect_members(job)
-        own_header = Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample)
-
-        def exchange() -> Any:
-            mesh = None
-            headers = [own_header]
-            if len(job.members) > 1:
-                mesh = members_mesh
-                headers = mesh.map(lambda route: _gather_headers(route.link, own_header))[0]
-            # Updates of different steps or weights have no meaningful mean, and may not even have the same length.
-            if mismatches := find_mismatches(headers):
-                raise _Mismatches(mismatches)
-            weights = weigh_updates([header.arrival for header in headers], job.norm)
-            trace(self.client.process, "exchanges in attempt %s, with the weights %s", job.attempt, weights)
-            return proposal.exchange(mesh, weights[job.members.index(self._site)])
-
+        mesh = self.links.connect_members(job)
         self.client.update_status(exchanges=job.attempt)
-        return StallTimer(members_mesh, self._workers.start(exchange), self.client, job.members)
+        future = self._workers.start(partial(self.exchanger.run, job, mesh, proposal))
+        return StallTimer(mesh, future, self.client, job.members)
 
     def _supervise_exchange(self, job: Job, exchange: StallTimer) -> None:
         """Check the running `exchange` of updates, and ask to repeat the round if it has failed.
@@ -299,7 +246,7 @@ class RoundProtocol:
         error = None
         if exchange.future.done():
             error = exchange.future.exception()
-        if isinstance(error, _Mismatches):
+        if isinstance(error, Mismatches):
             reasons = {job.members[index]: reason for index, reason in error.args[0].items()}
             self.client.post(Drop(attempt=job.attempt, sites=reasons))
             return
@@ -338,17 +285,6 @@ def _open_path(settings: SiteSettings, workers: Workers) -> tuple[BasePeers, Con
         client.close()
         raise
     return peers, partial(Connections, peers, workers)
-
-
-def _gather_headers(link: LongLink, own: Header) -> list[Header]:
-    """Send the header `own` to the other sites over `link`, and return the headers of all sites."""
-    row = torch.tensor([*own.arrival, own.length, own.has_changed, *own.sample], dtype=torch.float64, device="cpu")
-    headers = []
-    for values in link.gather_small(row).tolist():
-        arrival = parse_arrival(values[: len(own.arrival)])
-        length, has_changed, *sample = values[len(own.arrival) :]
-        headers.append(Header(arrival, int(length), bool(has_changed), sample))
-    return headers
 
 
 Lane = RoundProtocol  # deprecated

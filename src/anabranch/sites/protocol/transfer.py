@@ -123,6 +123,8 @@ class StateSender:
         self._mesh: Mesh | None = None
         self._is_admitted = False
         self._has_failed = False
+        self._mean_seconds = math.inf  # in which the last round was sent
+        self._allowed_backlog = 0
 
     def start(self, workers: Workers, connect: Callable[[Job], Mesh]) -> None:
         """Ask for the transfer in the job's log, and then send over the links that `connect` makes."""
@@ -144,6 +146,7 @@ class StateSender:
             self.cancel("the job is ending")
         elif not self.is_closed:
             self._position = job.position
+            self._allowed_backlog = max(1, len(self._backlog) - 1)
             self._backlog.append((job.position, job.last, mean))
             self._added_bytes += mean.size
             self._has_news.set()
@@ -185,7 +188,9 @@ class StateSender:
             rate = self._rate * (get_size(site) if is_sharded(site) else 1)
             self.cancel(f"{TOO_SLOW} {format_bit_rate(rate)}")
             return False
-        return bool(self._rate)
+        # Short rounds can follow each other as fast as they are passed on. Each then waits until the newcomer gains.
+        is_outrun = len(self._backlog) > self._allowed_backlog and self._mean_seconds < NEAR_SECONDS
+        return bool(self._rate) or (is_outrun and waited < 2 * NEAR_SECONDS)
 
     def _run(self, connect: Callable[[Job], Mesh], position: Position) -> None:
         if (job := self._await_admission()) is None:
@@ -200,8 +205,10 @@ class StateSender:
         while not self.is_closed:
             self._has_news.clear()
             if backlog := self._backlog:
+                began = self._settings.system.now()
                 mesh.map(partial(_send_mean, entry=backlog[0]))
                 backlog.popleft()
+                self._mean_seconds = self._settings.system.now() - began
             elif not self.is_closed:
                 self._rate = 0.0
                 self._has_news.wait()

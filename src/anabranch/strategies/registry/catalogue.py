@@ -13,6 +13,7 @@ from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.registry.declaration import (
+    AUTO,
     FIELD_PREFIX,
     Capabilities,
     capabilities_of,
@@ -103,11 +104,13 @@ def find(name: str) -> Capabilities:
     """Look up a strategy by built-in name or Python import path, and return its `Capabilities`."""
     if entry := CATALOGUE.get(STRATEGY_ALIASES.get(name, name)):
         return entry
+    if name == AUTO:
+        return _load_declaration("auto:Auto")
     if is_import_path(name):
         return _inspect_factory(import_callable(name, _NAMED), name)
     if advice := _NEAREST.get(name.lower()):
         raise UsageError(f"Unknown strategy '{name}'. {advice}")
-    raise unknown_name("strategy", name, [*CATALOGUE, *STRATEGY_ALIASES])
+    raise unknown_name("strategy", name, [*CATALOGUE, *STRATEGY_ALIASES, AUTO])
 
 
 def inspect_strategy(user_strategy: UserStrategy) -> Capabilities:
@@ -168,6 +171,8 @@ def check_is_strategy(candidate: object, name: str) -> None:
 
 def name_of(strategy: Strategy) -> str | None:
     """Return the name of a built-in strategy, or None for an object of any other class."""
+    if type(strategy).__module__ == "anabranch.strategies.auto":
+        return AUTO
     return next((name for name, entry in CATALOGUE.items() if entry.kind is type(strategy)), None)
 
 

@@ -26,6 +26,8 @@ from anabranch.utils.fields import Option, options_of
 from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_stored_value
 from anabranch.utils.type_hints import split_type
 
+AUTO = "auto"
+"""The name under which sites choose the settings of `streaming-diloco` themselves."""
 SIGNED_RULE = Rule(learning_rate=0.001)
 FIELD_PREFIX = "strategy_"
 """The prefix of the flag of a user's field whose own name is taken by another option."""

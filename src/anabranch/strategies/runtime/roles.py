@@ -16,11 +16,12 @@ Role = Literal["local weights", "global weights", "outer state", "residual", "pe
 - "outer state": Values for each of those, such as a momentum, that no optimizer holds.
 - "residual": The part of this worker's messages that compression has left out so far.
 - "pending update": An update of a fragment that has been sent, but not applied yet.
-- "update status": The `UPDATE_ARRIVED` or `UPDATE_IN_FLIGHT` of a pending update, or 0 if there is none.
+- "update status": One of the following constants for a pending update, or 0 if there is none.
 """
 
 UPDATE_ARRIVED = 1
 UPDATE_IN_FLIGHT = 2
+UPDATE_HALF_APPLIED = 3  # to the global weights, but not yet to the local ones
 
 FRAGMENT_PREFIXES: Mapping[Role, str] = {
     "global weights": "common",

@@ -34,16 +34,35 @@ def sample_weights(fragments: Sequence[Tensor], turn: int, layout: Layout | None
         return [0.0] * _CHECKSUMS, 0.0
     stride = -(-total // _CHECKSUMS)
     run = min(stride, _MAX_RUN)
-    offsets = torch.arange(run, device="cpu") + turn * run % total
-    indices = layout.find_indices((torch.arange(_CHECKSUMS, device="cpu")[:, None] * stride + offsets) % total)
+    starts = [(number * stride + turn * run) % total for number in range(_CHECKSUMS)]
+    if len(fragments) == 1 and len(fragments[0]) == total:
+        values = _take_runs(fragments[0], starts, run).cpu().double()
+    else:
+        positions = torch.tensor(starts, device="cpu")[:, None] + torch.arange(run, device="cpu")
+        values = _take_elements(fragments, layout.find_indices(positions % total))
+    # Unequal factors keep changes of opposite signs from canceling out.
+    factors = torch.arange(1, run + 1, dtype=torch.float64, device="cpu").square().sin()
+    return (values @ factors).tolist(), float(values.square_().mean())
+
+
+def _take_runs(x: Tensor, starts: Sequence[int], length: int) -> Tensor:
+    """Return a row of `x` for each of the `starts`, wrapped around its end. It is far faster than an index for each."""
+    last = len(x) - length
+    rows = x.unfold(0, length, 1)[[min(start, last) for start in starts]]
+    for number, start in enumerate(starts):
+        if start > last:
+            rows[number] = torch.cat([x[start:], x[: start - last]])
+    return rows
+
+
+def _take_elements(fragments: Sequence[Tensor], indices: Tensor) -> Tensor:
+    """Return the values at the `indices` of the joined `fragments`, and 0 for a negative index."""
     values = torch.zeros(indices.shape, dtype=torch.float64, device="cpu")
     for x in filter(len, fragments):
         is_inside = (indices >= 0) & (indices < len(x))
         values += x[indices.clamp(0, len(x) - 1).to(x.device)].cpu().where(is_inside, 0)
         indices = indices - len(x)
-    # Unequal factors keep changes of opposite signs from canceling out.
-    factors = torch.arange(1, run + 1, dtype=torch.float64, device="cpu").square().sin()
-    return (values @ factors).tolist(), float(values.square().mean())
+    return values
 
 
 def sum_weights(fragments: Sequence[Tensor], layout: Layout | None = None) -> list[float]:

@@ -73,6 +73,8 @@ class ElasticGroup:
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
         fixed: The communicator of all sites, if their number is fixed.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
+        choice: The settings that `auto` has in force, as JSON, or "".
+        proposed_choice: Those that this site proposes for the rounds after its next, or None.
     """
 
     def __init__(
@@ -86,6 +88,8 @@ class ElasticGroup:
         self.membership = membership
         self.examples = examples
         self.learning_rate = 0.0
+        self.choice = ""
+        self.proposed_choice: str | None = None
         self._batch = batch
         self._get_buffers = get_buffers
         self._undo = undo
@@ -228,11 +232,22 @@ class ElasticGroup:
 
     def make_mean(self, like: Tensor, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
         """Return the mean over the sites for updates such as `like`. Call it for the fragments in order. Collective."""
+        return SiteMean(self, like, self.add_fragment(like), codec, self.examples if weight_by_examples else 1)
+
+    def add_fragment(self, like: Tensor) -> range:
+        """Return the unsharded range of the next fragment of the global weights, which is like `like`. Collective."""
         start = self._spans[-1].stop if self._spans else 0
         [length] = self._add_over_shards(len(like))
-        span = range(start, start + round(length))
-        self._spans.append(span)
-        return SiteMean(self, like, span, codec, self.examples if weight_by_examples else 1)
+        self._spans.append(range(start, start + round(length)))
+        return self._spans[-1]
+
+    def forget_fragments(self) -> None:
+        """Note that the following rounds divide the weights in another way."""
+        self._clock.forget_fragments()
+
+    def make_prompt_mean(self, like: Tensor, span: range, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
+        """Return a mean with few round trips for an update such as `like`, of any `span` of the unsharded weights."""
+        return SiteMean(self, like, span, codec, self.examples if weight_by_examples else 1, is_prompt=True)
 
     def start_round(
         self, x: Tensor, span: range, weight: float, exchange: RoundFunction, forward: Callable[[Any], Mean]
@@ -242,6 +257,7 @@ class ElasticGroup:
         sample, mean_square = self._sample_common()
         position, expected = self._expected_sample
         has_changed = position == self.membership.position and expected != sample
+        self._expected_sample = self.membership.position, sample
         [square] = self._add_over_shards((norm := compute_norm(x)) * norm)
         changes, mean_square, *sample = self._add_over_shards(has_changed, mean_square, *sample, is_by_position=True)
         if not processes.has_shards:  # Copies must reach one verdict.
@@ -253,7 +269,8 @@ class ElasticGroup:
         share, step_seconds = self._clock.end_round(span, steps)
         work = {"share": share, "batch": self._batch, "step_seconds": step_seconds, "rate": self.learning_rate}
         arrival = Arrival(steps, self._phase, weight if math.isfinite(square) else 0, norm, model_norm, **work)
-        return self.membership.start_round(Proposal(arrival, len(span), sample, exchange, bool(changes), forward))
+        proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
+        return self.membership.start_round(proposal)
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
         """Return the result of a round, and the mean weight of its members."""
@@ -272,6 +289,10 @@ class ElasticGroup:
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""
         self._note_common()
+        self.replace_unusable_weights()
+
+    def replace_unusable_weights(self) -> None:
+        """Take the common weights if this site's last update was left out, or if it has not trained for the round."""
         if self.membership.is_left_out or self.membership.is_following:
             self._task.objective.weights.copy_(self.get_common_weights())
 
@@ -324,7 +345,7 @@ class ElasticGroup:
         state = self._task.state(settle=False)
         local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
-        for name in self._roles.list_names("residual", "pending update"):
+        for name in self._roles.list_names("residual", "pending update", "update status"):
             local.pop(name, None)
         position = torch.tensor(self.membership.position, device="cpu").view(1, 1, -1)
         missing = [name for name in self._roles.list_names("local weights") if name not in received]
@@ -341,6 +362,9 @@ class ElasticGroup:
             replicated |= {name: state.tensors[name] for name in self._roles.list_names("local weights")}
         for name in self._roles.list_applied_updates(state.tensors):
             replicated.pop(name, None)
+        for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
+            if not self.membership.processes.any(bool(replicated[name].any())):
+                del replicated[name]
         buffers = {f"{_BUFFER}{number}": x for number, x in enumerate(self._get_buffers())}
         return State(state.steps, replicated | buffers, self._find_spans(replicated))
 

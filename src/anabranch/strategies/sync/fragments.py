@@ -79,11 +79,13 @@ class Fragments:
     delay: int
 
     @classmethod
-    def create(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
+    def create(cls, every: int, count: int | None, delay: int | None, *, carries: bool = False) -> "Fragments":
         """Create and validate a schedule that synchronizes `count` weight fragments once per `every` steps.
 
-        A `count` or `delay` of None gets its default, reduced to fit `every`.
+        A `count` or `delay` of None gets its default, reduced to fit `every`. If the merge `carries` the progress made
+        during the delay, that may be as long as the period.
         """
+        delay = 1 if carries and delay is None else delay
         count = count or max(1, min(_FRAGMENTS, every // (delay or 1)))
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
         if (min_every := count * max(delay, 1)) > every:
@@ -92,7 +94,7 @@ class Fragments:
                 f"after another with {flag('delay')} {delay} takes {min_every} steps. Use {flag('every')} {min_every} "
                 "or more."
             )
-        if delay >= every:  # the result would overwrite the weights just before the next update is taken from them
+        if delay >= every and not carries:  # Mixing would overwrite the weights just before they are sent again.
             raise UsageError(
                 f"{flag('delay')} {delay} must be less than {flag('every')} {every}. Use {flag('delay')} {every - 1} "
                 "or less."
@@ -138,6 +140,11 @@ class Fragments:
         The index is zero-based.
         """
         return self.every + turn * self.every // self.count
+
+    def find_sent(self, steps: int) -> int | None:
+        """Return the index of the fragment that is sent after exactly `steps` training steps, or None."""
+        turn = self.latest_turn(steps)
+        return turn % self.count if turn >= 0 and self.send_step(turn) == steps else None
 
     def latest_turn(self, steps: int) -> int:
         """Return the index of the most recent weight-fragment transfer after `steps` training steps.

@@ -11,7 +11,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Scalar
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.sync.model_meaning import is_divided_by_rows, list_parameters
 from anabranch.utils.fields import DefaultFalse
 from anabranch.utils.option_names import to_standard_name
@@ -32,7 +32,7 @@ def check_suits_sites(strategy: Any, option: str, *, may_be_fixed: bool = True) 
         fixed = ", or allreduce with a fixed number of sites" if may_be_fixed else ""
         raise UsageError(
             f"{flag(option)} does not work with {name or type(strategy).__name__}, which cannot lose or gain a site. "
-            f"Use {', '.join(others)} or {last}{fixed}."
+            f"Use {AUTO}, {', '.join(others)} or {last}{fixed}."
         )
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.compression.chunks import split_into_blocks
+from anabranch.comm.compression.pair_mean import make_prompt_mean
 from anabranch.sites import Mean, Membership, Mesh, Replay, Round, RoundFunction, Route
 
 _PIECE_BYTES = 16 << 20
@@ -52,12 +53,23 @@ class SiteMean:
     """A mean over the sites of `group` with the methods of `BucketedMean`. The input is unchanged until `finish`.
 
     The input is like `like`, and covers this process's part of `span` in the flat weights. `weight` is the site's.
+    If it `is_prompt`, it has the arithmetic of `make_prompt_mean`.
 
     Attributes:
         error: This site's compression residual [P] in host memory, or empty without a codec.
     """
 
-    def __init__(self, group: RoundRunner, like: Tensor, span: range, codec: Codec | None, weight: float) -> None:
+    def __init__(
+        self,
+        group: RoundRunner,
+        like: Tensor,
+        span: range,
+        codec: Codec | None,
+        weight: float,
+        *,
+        is_prompt: bool = False,
+    ) -> None:
+        self._is_prompt = is_prompt
         self._group = group
         self._span = span
         self._codec = codec
@@ -76,7 +88,10 @@ class SiteMean:
         is_sending = membership.processes.any(membership.is_sending)
 
         def exchange(mesh: Mesh | None, weight: float) -> list[_Part]:
-            average = partial(self._average, x=x, weight=weight, keeps_messages=is_sending)
+            # A newcomer can catch up only if the mean itself is compressed.
+            is_prompt = bool(self._is_prompt and mesh and len(mesh.sites) == 2 and not mesh.has_followers)
+            keeps_messages = is_sending and not is_prompt
+            average = partial(self._average, x=x, weight=weight, keeps_messages=keeps_messages, is_prompt=is_prompt)
             return mesh.map(average) if mesh else [average(None)]
 
         forward = partial(_make_mean, span=self._span, length=len(x))
@@ -108,7 +123,9 @@ class SiteMean:
         if residuals:
             _scatter(self.error, residuals, 1, complete)
 
-    def _average(self, route: Route | None, x: Tensor, weight: float, *, keeps_messages: bool) -> _Part:
+    def _average(
+        self, route: Route | None, x: Tensor, weight: float, *, keeps_messages: bool, is_prompt: bool
+    ) -> _Part:
         """Return the weighted mean of what `route` carries of `x`. Without a route, the site is alone."""
         slices = route.locate(self._span, len(x)) if route else [slice(0, len(x))]
         values = torch.empty(sum(each.stop - each.start for each in slices), dtype=x.dtype, device="cpu")
@@ -124,7 +141,7 @@ class SiteMean:
         if route is None or not len(values):  # A lone site compresses only so that a newcomer can follow.
             residual = _gather(torch.empty_like(values), self.error, slices)
             return _Part(slices, values, residual, _compress(values, residual, codec))
-        mean = BucketedMean(cast(Communicator, route.link), values, codec)
+        mean = (make_prompt_mean if is_prompt else BucketedMean)(cast(Communicator, route.link), values, codec)
         _gather(mean.error, self.error, slices)
         messages = mean.keep_messages() if keeps_messages else {}
         mean(values)

@@ -39,6 +39,7 @@ Need = Literal[
     "mlp",
     "adam",
     "adamw",
+    "muon",
     "optimizer",
     "parameter server",
     "no parts",
@@ -209,6 +210,8 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
             return format_unused(f"{flag('optimizer')} adam, adamw and muon")
         case "adamw" if config.training.optimizer not in DECAYING:
             return format_unused(f"{flag('optimizer')} adamw and muon")
+        case "muon" if config.training.optimizer != "muon":
+            return format_unused(f"{flag('optimizer')} muon")
         case "optimizer" if not config.capabilities().ruled:
             return format_unused(f"strategies that use an optimizer, and {strategy_flag} does not")
         case "parameter server" if config.layout.hosting is None:

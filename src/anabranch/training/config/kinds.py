@@ -13,11 +13,12 @@ _JOB = {
     "model": "model activation outputs tokenizer",
     "preparation": "problem log_target scale binarise classes",
     "length": "epochs max_steps epoch_steps",
-    "optimizer": "optimizer learning_rate momentum early_momentum early_epochs clip_norm decay weight_decay beta2",
+    "optimizer": "optimizer learning_rate momentum early_momentum early_epochs clip_norm decay weight_decay beta2 "
+    "muon_momentum",
     "schedule": "schedule warm_up warm_up_steps",
     "training": "strategy min_replicas penalty seed",
     "strategy": "every compress overlap balance push take_part proximal weight_by_examples outer_learning_rate "
-    "outer_momentum fragments delay mixing",
+    "outer_momentum fragments delay mixing carry",
     # No job across sites can use these, so a definition never has them.
     "unused": "units groups initial_std weight_cost pretraining corruption gibbs_steps persistent temperatures centred "
     "bias_start likelihood_each draw stop tolerance patience keep finetune_epochs finetune_optimizer "

@@ -18,8 +18,8 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.plan import Cut
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
-from anabranch.strategies.registry.catalogue import CATALOGUE
-from anabranch.strategies.registry.declaration import Capabilities
+from anabranch.strategies.registry.catalogue import CATALOGUE, find
+from anabranch.strategies.registry.declaration import AUTO, Capabilities
 from anabranch.strategies.registry.parser import choose_hosting, needs_server_ranks
 from anabranch.utils.fields import DefaultFalse, DefaultStr, Option, option, options_of
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
@@ -42,7 +42,7 @@ _ParallelismArgument = Annotated[
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
 _STRATEGY_HELP = (
     "Distributed training algorithm, such as allreduce (DDP), averaging (local SGD), diloco or module:Class. "
-    "`--help strategies` describes them all."
+    "Sites default to auto. `--help strategies` describes them all."
 )
 _CUSTOM_STRATEGY_HELP = "module:Class: your own strategy (see docs/extending.md)."
 
@@ -115,7 +115,7 @@ def describe_strategies() -> list[str]:
     for name, entry in CATALOGUE.items():
         aliases = [alias for alias, target in STRATEGY_ALIASES.items() if target == name]
         lines.append(f"{', '.join([name, *aliases])}: {entry.summary}.")
-    return [*lines, _CUSTOM_STRATEGY_HELP]
+    return [*lines, f"{AUTO}: {find(AUTO).summary}.", _CUSTOM_STRATEGY_HELP]
 
 
 def format_momentum_free_strategies() -> str:

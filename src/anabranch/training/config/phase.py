@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
-from anabranch.optim.settings import BETA_2
+from anabranch.optim.settings import BETA_2, MUON_MOMENTUM
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps
@@ -58,6 +58,7 @@ class PhaseOptions:
     eval_every: int | None = None
     beta2: float = BETA_2
     epoch_steps: int | None = None
+    muon_momentum: float = MUON_MOMENTUM
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
@@ -131,6 +132,7 @@ class PhaseOptions:
             self.schedule,
             self.epoch_limit,
             beta_2=self.beta2,
+            muon_momentum=self.muon_momentum,
             clip_norm=None if self.clip_norm == inf else self.clip_norm,
             warm_up=self.warm_up,
             decay=self.decay,

@@ -5,7 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import flag
-from anabranch.strategies.registry.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import CATALOGUE, find
+from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.defaults import (
     DEFAULT_BATCH_SIZE,
     FEW_STEPS,
@@ -31,6 +32,16 @@ SITE_CHECKPOINT_SECONDS = 300
 """The default interval of a site. Each checkpoint waits for the transfer in flight, and so holds up the other sites."""
 
 SHORT_RUN_STRATEGY = "allreduce"
+
+
+def with_site_strategy(config: Config) -> Config:
+    """Return `config` with auto, if it is a site that has named no strategy and cannot train with the default one."""
+    parallel = config.parallel
+    if parallel.join is None or not isinstance(parallel.strategy, DefaultStr):
+        return config
+    options = parallel.explicit_strategy_options().keys()
+    suits_default = "every" in options and options <= find(parallel.strategy).takes.keys()
+    return config if suits_default or not options <= find(AUTO).takes.keys() else config.with_options(strategy=AUTO)
 
 
 def resolve_strategy(config: Config, examples: int) -> Config:
@@ -93,7 +104,10 @@ def resolve_defaults(
         examples = examples * workers // parts
         if isinstance(config.run.checkpoint_seconds, DefaultFloat):
             config = config.with_options(checkpoint_seconds=float(SITE_CHECKPOINT_SECONDS))
-    common_arguments = config.capabilities(), workers, examples
+    entry = config.capabilities()
+    if config["carry"]:  # It has no outer momentum by default.
+        entry = replace(entry, gain=1 / (1 - min(config["outer_momentum"] or 0, 0.9)))
+    common_arguments = entry, workers, examples
     if layerwise:
         units = config.model.units
         heuristics: Heuristics = RBMHeuristics(

@@ -23,7 +23,7 @@ from anabranch.objectives import Outputs
 from anabranch.objectives.base import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
-from anabranch.optim.settings import BETA_2
+from anabranch.optim.settings import BETA_2, MUON_MOMENTUM
 from anabranch.strategies.registry.catalogue import Options, find
 from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
@@ -243,6 +243,8 @@ class TrainingOptions:
     """Weight decay of AdamW and Muon. Each update shrinks a parameter by this fraction times the learning rate."""
     beta2: float = option(BETA_2, needs=["adam"])
     """Decay rate of the second moment in Adam and AdamW. Language models commonly use 0.95 to 0.99."""
+    muon_momentum: float = option(MUON_MOMENTUM, needs=["muon"])
+    """Momentum of the matrices that Muon updates. Runs of a few hundred steps do better with 0.8."""
     weight_cost: float = option(0.0002, needs=["dbn"])
     """L2 penalty on RBM weights."""
     penalty: float = 0.0

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from anabranch.errors import UsageError
 from anabranch.sites import LOCAL, Scalar, make_definition_error
+from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
 from anabranch.training.config.kinds import BATCH_OPTIONS, PUBLISHED_OPTIONS
 from anabranch.training.config.model import ModelDescription
@@ -32,7 +33,7 @@ def check_options(options: Mapping[str, Scalar]) -> None:
             apply_tables(Config(), group_options({name: value}), "the job")
         except UsageError:
             raise make_definition_error(f"its option {name} has the invalid value {value!r}") from None
-    if options.get("strategy") not in (*list_elastic_strategies(), "allreduce"):
+    if options.get("strategy") not in (*list_elastic_strategies(), AUTO, "allreduce"):
         raise make_definition_error(f"its strategy {options.get('strategy')!r} is not a built-in one for sites")
     if (tokenizer := options.get("tokenizer")) not in (None, LOCAL) and not _HUB_NAME.fullmatch(str(tokenizer)):
         raise make_definition_error(f"its tokenizer {tokenizer!r} is a path")

@@ -25,6 +25,7 @@ from anabranch.training.changes import SHARED_PLAN, read_position
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.kinds import JOB_TOPICS
+from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.initial_weights import resolve_source
 from anabranch.training.joining.adopting import adopt_options, list_differences, make_refusal, read_job_options
@@ -106,7 +107,7 @@ class Joiner:
             shared = None if preparation is None else parse_shared_preparation(preparation)
         except ValueError as error:
             raise make_definition_error(f"its preparation of the data is invalid ({error})") from None
-        config = config.with_options(**adopted)
+        config = with_site_strategy(config.with_options(**adopted))
         check_before_launch(config)
         config = resolve_source(config)
         self._adoption = json.dumps([{**adopted, "init_from": config.model.init_from}, preparation])

@@ -7,6 +7,7 @@ import asyncio
 import socket
 import ssl
 import urllib.request
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Literal, TypeVar
@@ -67,10 +68,16 @@ async def open_websocket(
 ) -> AsyncIterator[ClientWebSocketResponse]:
     """Yield a WebSocket to `path` at `relay`, and abort it afterwards. Raise a `DialError` after `seconds`."""
     connection = None
+    # Control messages mostly repeat the previous ones, and would take much of a slow link.
+    window_bits = zlib.MAX_WBITS if path == messages.CONTROL_PATH else 0
     try:
         async with aclosing(_Call(relay)) as call:
             request = call.session.ws_connect(
-                f"{relay}{path}", params=query, headers=call.headers, max_msg_size=_MAX_ANSWER_BYTES
+                f"{relay}{path}",
+                params=query,
+                headers=call.headers,
+                max_msg_size=_MAX_ANSWER_BYTES,
+                compress=window_bits,
             )
             connection = await call.run(request, seconds)
             yield connection

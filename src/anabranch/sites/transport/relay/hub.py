@@ -13,6 +13,7 @@ from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
 from anabranch.sites.log.events import (
     PROTOCOL,
     Admit,
+    Arrive,
     Claim,
     Drop,
     Enter,
@@ -20,6 +21,7 @@ from anabranch.sites.log.events import (
     Forget,
     Hello,
     Request,
+    Vote,
     identify_site_event,
     parse_event,
 )
@@ -241,7 +243,9 @@ class Hub:
             raise Malformed("an event that makes the job too large")
         trace(_RELAY, "applies %r", event)
         trace_job(_RELAY, job)
+        # Nobody waits for a single arrival or vote, so those travel with the next answer to a heartbeat.
+        is_urgent = job.attempt != self.job.attempt or not isinstance(event, Arrive | Vote)
         self.job = job
         self._on_change(job)
-        for session in self._sessions.values():
+        for session in self._sessions.values() if is_urgent else ():
             session.wake()

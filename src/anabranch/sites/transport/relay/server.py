@@ -237,7 +237,8 @@ class RelayServer:
 
     async def _upgrade(self, guest: _Guest, max_bytes: int) -> web.WebSocketResponse:
         self._port.welcome(guest.request.protocol)
-        connection = web.WebSocketResponse(compress=False, max_msg_size=max_bytes + 1, timeout=1)
+        is_control = guest.request.path == messages.CONTROL_PATH
+        connection = web.WebSocketResponse(compress=is_control, max_msg_size=max_bytes + 1, timeout=1)
         await connection.prepare(guest.request)
         return connection
 

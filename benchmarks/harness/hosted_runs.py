@@ -1,0 +1,123 @@
+"""Whole runs of the small language model, with each site as a process on a host of its own."""
+
+import json
+import os
+import signal
+import statistics
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from anabranch.strategies.sync.choice import Choice, Conditions
+from harness.language_runs import MODEL, Run, Times, train_with_fit, train_with_peer
+from harness.sites import Hosts, open_hosts, wait_until
+
+ALONE, OURS = "one site", "Anabranch"
+REFERENCE_STEP_SECONDS = 0.35
+"""The step of `MODEL` for which a link of 20 Mbit/s is meant."""
+
+
+class Link(NamedTuple):
+    """The connection of each site, with the one-way delay between two. Without a `rig`, they use loopback."""
+
+    rig: Path | None
+    mbit: float
+    delay_ms: float
+
+    def __str__(self) -> str:
+        return f"{self.mbit:.3g} Mbit/s and a round trip of {2 * self.delay_ms:.3g} ms" if self.rig else "loopback"
+
+    def scale(self, weights: int, step_seconds: float) -> "Link":
+        """Return the link with as many bits per weight and step for another model, as this has for `MODEL`."""
+        share = weights / Run(MODEL, 0, "", "", 0, "", 0).weights
+        return self._replace(mbit=round(self.mbit * share * REFERENCE_STEP_SECONDS / step_seconds, 3))
+
+    def describe(self, weights: int, sites: int, step_seconds: float, steps: int, optimizer: str) -> Conditions:
+        """Return what `auto` would measure if the link had no overhead."""
+        latency = (2 if sites == 2 else 3) * self.delay_ms / 1e3
+        return Conditions(weights, sites, step_seconds, latency, self.mbit * 1e6 / 8, steps, optimizer)
+
+
+class Timed(NamedTuple):
+    """A run's `loss`, its `seconds` from the first step to the final weights, and the `start_up` before that."""
+
+    loss: float
+    seconds: float
+    start_up: float
+    choice: str = ""
+
+
+def summarize(loss: float, times_by_site: list[Times], launched: float) -> Timed:
+    step = statistics.median(end - start for start, end in pairwise(times_by_site[0]))
+    began = min(times[0] for times in times_by_site) - step
+    return Timed(loss, max(times[-1] for times in times_by_site) - began, began - launched)
+
+
+def run_alone(run: Run) -> Timed:
+    launched = time.monotonic()
+    loss, times = train_with_fit(run)
+    return summarize(loss, [times], launched)
+
+
+def _train_site(run: Run, site: int, hosts: Hosts) -> None:
+    if not run.pace:
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[site % len(cores)]})
+    if run.library == OURS:
+        hosts.invite(name := f"{site}/{run.sites}")
+        out = hosts.folder / str(site)
+        result = train_with_fit(run, join=hosts.coordinator, site=name, min_sites=run.sites, out=out)
+    else:
+        address = f"{hosts.get_address(0)}:29500" if run.library == "DDP" else hosts.coordinator
+        result = train_with_peer(run, site, address)
+    (hosts.folder / f"{site}.json").write_text(json.dumps(result), encoding="utf-8")
+
+
+def _host_lighthouse(hosts: Hosts, sites: int) -> None:
+    from torchft.coordination import LighthouseServer
+
+    _server = LighthouseServer(hosts.coordinator, sites, quorum_tick_ms=10)
+    signal.pause()
+
+
+def read_rounds(hosts: Hosts) -> list[dict[str, Any]]:
+    """Return the rounds that the first site has logged so far."""
+    path = hosts.folder / "0" / "membership.jsonl"
+    lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+    return [entry for entry in map(json.loads, lines) if entry["kind"] == "round"]
+
+
+def run_on_hosts(run: Run, link: Link, watch: Callable[[Hosts], object] = lambda _: None) -> Timed:
+    """Train through the relay, or with the peer's own connections. `watch` is called meanwhile and at the end.
+
+    The second of two sites has the coordinator. More sites would overload its link, so their coordinator has a host
+    in the middle, with the bandwidth of all of them.
+    """
+    has_hub = run.sites > 2 and run.library == OURS
+    options = {"is_relayed": run.library == OURS, "last_mbit": link.mbit * run.sites * has_hub}
+    with open_hosts(run.sites + has_hub, link.rig, link.mbit, link.delay_ms / (1 + has_hub), **options) as hosts:
+        if run.library == "torchft":
+            hosts.start(hosts.count - 1, "log", partial(_host_lighthouse, hosts, run.sites))
+            time.sleep(2)
+        elif run.library == OURS:
+            hosts.start_coordinator()
+        launched = time.monotonic()
+        running = {hosts.start(site, "log", partial(_train_site, run, site, hosts)) for site in range(run.sites)}
+
+        def has_ended() -> bool:
+            time.sleep(0.3)
+            codes = {process: hosts.poll(process) for process in running}
+            running.difference_update(process for process, code in codes.items() if code is not None)
+            watch(hosts)
+            return not running or any(codes.values())
+
+        wait_until(has_ended, 300 + 10 * run.steps)
+        files = [hosts.folder / f"{site}.json" for site in range(run.sites)]
+        if not all(map(Path.exists, files)):
+            raise SystemExit(f"{run} failed:\n{(hosts.folder / 'log.log').read_text(encoding='utf-8')}")
+        losses, times = zip(*(json.loads(path.read_text(encoding="utf-8")) for path in files), strict=True)
+        choices = ["", *(Choice(**entry["choice"]).flags for entry in read_rounds(hosts) if "choice" in entry)]
+        return summarize(losses[0], times, launched)._replace(choice=choices[-1])

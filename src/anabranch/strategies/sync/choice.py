@@ -1,0 +1,217 @@
+"""The rule by which `auto` chooses its settings, and the outer settings that suit a run. All functions are pure.
+
+The rule takes the settings with the highest predicted speed-up over one site. That is the product of two factors.
+
+- M sites need M / (1 + (M - 1) x) times fewer steps, where x is the share of a further site's work that is wasted. It
+  grows with the period, the delay and the coarseness of the codec, and falls with the length of the run.
+- A step takes longer by the processor time of the rounds, and by any part of a round that the delay does not hide.
+
+The constants of x are fitted to a small transformer with Muon, in runs of 240 and 1,200 steps on two and four sites.
+They rank settings, and promise no speed-up: a batch that is already large gains less. `benchmarks/sites/auto_rule.py`
+compares the result with settings found by hand.
+
+An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
+In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
+that horizon grows with both the number of rounds and the period, up to the published one. The rate meanwhile falls from
+1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799) for the number of sites.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from itertools import product
+from typing import Any, NamedTuple
+
+import torch
+
+from anabranch.comm.compression import make_codec
+
+PUBLISHED_MOMENTUM = 0.9
+_PUBLISHED_RATES = {8: 0.8, 2: 0.6, 1: 0.4}  # by the least number of sites
+_PUBLISHED_PERIOD = 30
+_ROUNDS_WITHOUT_MOMENTUM = 20
+_HORIZON_PER_ROUND = 0.01
+_MUON_EXPONENT = 0.35
+_MAX_MUON_RATE = 1.7  # At 2, a direction that all sites minimize within a round would oscillate for ever.
+
+_COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
+_CODECS = ("fp4", "1bit")
+_MIN_ROUNDS = 4
+_FITTED_STEPS = 240
+_ASSUMED_STEPS = 1000  # of a loop whose length is unknown
+_LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
+_MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
+_SECONDS_PER_ROUND = 3e-3  # of a processor
+_SECONDS_PER_VALUE = 8e-9
+_PROBE_BYTES = 128 << 10
+_MAX_PROBE_FRAGMENTS = 256
+
+
+class Choice(NamedTuple):
+    """The settings of `streaming-diloco` with `carry`, under the names of their options."""
+
+    every: int
+    fragments: int
+    delay: int
+    compress: str
+    outer_learning_rate: float = 1.0
+    outer_momentum: float = 0.0
+
+    @property
+    def flags(self) -> str:
+        """The strategy with these settings, as it is written after `--strategy`."""
+        words = [f"--{name.replace('_', '-')} {value}".removesuffix(".0") for name, value in self._asdict().items()]
+        return " ".join(["streaming-diloco", "--carry", *words])
+
+
+class Conditions(NamedTuple):
+    """What the choice depends on.
+
+    Attributes:
+        weights: Number of trained weights.
+        sites: Number of sites.
+        step_seconds: Time of a step at the slowest site.
+        latency: Seconds that a round takes apart from its bytes.
+        bytes_per_second: Rate at which the slowest site sends in a round.
+        steps: Length of the run, or 0 if it is unknown.
+        optimizer: Name of the inner optimizer.
+        processes: Number of processes that share the work of a round in the smallest site.
+    """
+
+    weights: int
+    sites: int
+    step_seconds: float
+    latency: float
+    bytes_per_second: float
+    steps: int = 0
+    optimizer: str = "sgd"
+    processes: int = 1
+
+
+def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
+    """Return the best settings for the `conditions`, among those that have the `given` values.
+
+    A lone site gets the schedule of two, so that another can join it at any time.
+
+    Example:
+        >>> choose(Conditions(10**7, 2, step_seconds=1.0, latency=0.1, bytes_per_second=2.5e6, steps=1000))[:4]
+        (3, 3, 1, 'fp4')
+    """
+    given = given or {}
+    shared = conditions._replace(sites=max(2, conditions.sites))
+    best = max(_iter_candidates(shared, given), key=lambda choice: predict_speed_up(shared, choice))
+    return with_outer_settings(best, conditions.sites, conditions.steps, conditions.optimizer, given)
+
+
+def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:
+    """Return the settings for the first rounds, whose messages measure a fast link and do not block a slow one."""
+    compress = given.get("compress", _CODECS[0])
+    delay = given.get("delay", 1)
+    interval = max(1, delay)
+    wanted = min(math.ceil(weights * _count_bytes_per_value(compress) / _PROBE_BYTES), _MAX_PROBE_FRAGMENTS)
+    if "every" in given:  # Whatever the period is, the first rounds must come soon.
+        wanted = min(given["every"] // interval, _MAX_PROBE_FRAGMENTS, weights)
+    fragments = given.get("fragments", max(1, wanted))
+    return with_outer_settings(
+        Choice(given.get("every", fragments * interval), fragments, delay, compress), 1, 0, "", given
+    )
+
+
+def _iter_candidates(conditions: Conditions, given: Mapping[str, Any]) -> Iterator[Choice]:
+    shortest = given.get("fragments", 1) * max(1, given.get("delay", 1))
+    longest = max(shortest, (conditions.steps or _ASSUMED_STEPS) // _MIN_ROUNDS)
+    ranges: dict[str, Any] = {
+        "every": [shortest * count for count in _COUNTS if shortest * count <= longest],
+        "fragments": [count for count in _COUNTS if count <= conditions.weights],
+        "compress": _CODECS,
+    }
+    for every, fragments, compress in product(*([given[name]] if name in given else x for name, x in ranges.items())):
+        for delay in [given["delay"]] if "delay" in given else (0, *_COUNTS):
+            if fragments * max(1, delay) > every:
+                break
+            yield (choice := Choice(every, fragments, delay, compress))
+            if not predict_wait(conditions, choice):
+                break
+
+
+@lru_cache
+def _count_bytes_per_value(compress: str) -> float:
+    codec = make_codec(compress)
+    values = 1 << 16
+    return codec.size(values, torch.float32) / values if codec else torch.float32.itemsize
+
+
+def count_round_bytes(weights: int, sites: int, choice: Choice) -> float:
+    """Return the bytes that each of that many `sites` sends in a round."""
+    return 2 * (sites - 1) / sites * weights / choice.fragments * _count_bytes_per_value(choice.compress)
+
+
+def predict_wait(conditions: Conditions, choice: Choice) -> float:
+    """Return the seconds for which training waits for each round."""
+    sending = count_round_bytes(conditions.weights, conditions.sites, choice) / conditions.bytes_per_second
+    return max(0.0, _MARGIN * (conditions.latency + sending) - choice.delay * conditions.step_seconds)
+
+
+def predict_step_seconds(conditions: Conditions, choice: Choice) -> float:
+    """Return the mean time of a step, with its share of the rounds and of the last one, which sends all weights."""
+    work = _SECONDS_PER_ROUND + _SECONDS_PER_VALUE * conditions.weights / choice.fragments / conditions.processes
+    rounds = (work + predict_wait(conditions, choice)) * choice.fragments / choice.every
+    last = predict_wait(conditions, Choice(1, 1, 0, choice.compress))
+    return conditions.step_seconds + rounds + last / (conditions.steps or _ASSUMED_STEPS)
+
+
+def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None = None) -> float:
+    """Return how many times as fast as one of them the sites reach a loss.
+
+    `worth` is the sum of their batches over the batch of that one. Default: they are equal.
+    """
+    shortness = _FITTED_STEPS / min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
+    period = choice.every
+    waste = 0.0
+    if _count_bytes_per_value(choice.compress) < 0.5:  # Much of an update then waits in the residual for a round.
+        period = 2 * period + (1 if conditions.sites == 2 else 2)
+        waste = 0.01
+    for odds in (0.05 + 0.05 * (period * shortness) ** 0.9, 0.03 * choice.delay**1.5 * math.sqrt(shortness)):
+        waste += odds / (1 + odds)
+    worth = worth or conditions.sites
+    return worth / (1 + (worth - 1) * waste) * conditions.step_seconds / predict_step_seconds(conditions, choice)
+
+
+def with_outer_settings(choice: Choice, sites: int, steps: int, optimizer: str, given: Mapping[str, Any]) -> Choice:
+    """Return `choice` with the outer settings for its schedule, unless they are `given`. See `Conditions`."""
+    # SGD has its own high momentum, and an outer one is unstable if the updates are late or coarse.
+    is_timely = 4 * choice.delay <= choice.every and _count_bytes_per_value(choice.compress) >= 0.5
+    momentum = 0.0
+    if is_timely and sites > 1 and optimizer != "sgd" and "outer_learning_rate" not in given:
+        momentum = choose_outer_settings(steps // choice.every, sites, choice.every)[1]
+    momentum = given.get("outer_momentum", momentum)
+    rate = _choose_outer_rate(momentum, sites)
+    if optimizer == "muon" and (choice.delay <= 2 or is_timely):  # The mean of orthogonal updates is shorter than each.
+        rate += (min(sites**_MUON_EXPONENT, _MAX_MUON_RATE) - 1) * (1 - momentum / PUBLISHED_MOMENTUM) ** 2
+    return choice._replace(
+        outer_learning_rate=given.get("outer_learning_rate", round(rate, 2)), outer_momentum=momentum
+    )
+
+
+def get_published_rate(sites: int) -> float:
+    """Return the best outer learning rate of Charles et al. 2025, which goes with `PUBLISHED_MOMENTUM`."""
+    return next(rate for least, rate in _PUBLISHED_RATES.items() if sites >= least)
+
+
+def choose_outer_settings(rounds: int, sites: int, every: int = _PUBLISHED_PERIOD) -> tuple[float, float]:
+    """Return the outer learning rate and the outer momentum of DiLoCo, for `rounds` of `every` steps.
+
+    Example:
+        >>> [choose_outer_settings(rounds, sites=2) for rounds in (10, 50, 5000)]
+        [(1.0, 0.0), (0.9, 0.23), (0.6, 0.9)]
+        >>> choose_outer_settings(5000, sites=2, every=2)
+        (0.93, 0.17)
+    """
+    by_rounds = _HORIZON_PER_ROUND * max(0, rounds - _ROUNDS_WITHOUT_MOMENTUM)
+    by_period = max(every / 10, (every / 10) ** 2)  # The published period gets the published horizon.
+    momentum = min(PUBLISHED_MOMENTUM, 1 - 1 / (1 + min(by_rounds, by_period)))
+    return round(_choose_outer_rate(momentum, sites), 2), round(momentum, 2)
+
+
+def _choose_outer_rate(momentum: float, sites: int) -> float:
+    return 1 - (1 - get_published_rate(sites)) * momentum / PUBLISHED_MOMENTUM

@@ -1,0 +1,224 @@
+"""The measurements behind `auto`, and the way in which a new choice reaches all sites.
+
+Each commit has every site's times. From those, the oldest member proposes a choice with its next arrival, and the
+commit of that round puts it in force. So no other site's arithmetic or history matters, and a newcomer learns of a
+change from the rounds that it follows.
+"""
+
+import json
+import statistics
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from anabranch.comm.compression import make_codec
+from anabranch.errors import UsageError, flag
+from anabranch.sites import Arrival, Commit, Relay, get_name, get_size, make_definition_error, parse_choice
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.carry import Chooser
+from anabranch.strategies.sync.choice import (
+    Choice,
+    Conditions,
+    choose,
+    choose_probe,
+    count_round_bytes,
+    predict_speed_up,
+)
+from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.utils.formatting import format_bit_rate, format_count
+from anabranch.utils.notices import notice
+from anabranch.utils.status import log_wrapped
+
+_ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
+_FIRST_SAMPLES = 3
+_RECENT_SAMPLES = 5
+_RECENT_SECONDS = 2.0  # A shorter disturbance changes nothing.
+_REVIEW_SAMPLES = 16
+_MAX_SAMPLES = 512
+_URGENT_GAIN = 1.12
+_LEAST_GAIN = 1.03
+_TEXT_BYTES = 256
+
+
+class Sample(NamedTuple):
+    """The part of the `Conditions` that one round shows."""
+
+    step_seconds: float
+    latency: float
+    bytes_per_second: float
+
+
+def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
+    """Return what the `arrivals` tell of the round before them, in which each site has `sent` that many bytes."""
+    # The site that began last has waited for nobody.
+    total = min(each.round_seconds for each in arrivals)
+    step_seconds = max(each.step_seconds for each in arrivals)
+    if total <= 0 or step_seconds <= 0:
+        return None
+    if not sent:
+        return Sample(step_seconds, total, _ASSUMED_BYTES_PER_SECOND)
+    data = min(total, max(each.data_seconds for each in arrivals))
+    one_way = sum(sorted(each.round_trip for each in arrivals)[-2:]) / 2
+    # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
+    crossings = (len(arrivals) > 2) + (not is_relayed)
+    sending = max(data - crossings * one_way, data / 10, 1e-4)
+    return Sample(step_seconds, max(0.0, total - sending), sent / sending)
+
+
+class Review:
+    """The decision when to choose again, from the samples since the last change. The `given` options stay fixed.
+
+    Attributes:
+        conditions: Those of the last decision.
+    """
+
+    def __init__(self, conditions: Conditions, given: Mapping[str, Any]) -> None:
+        self.conditions = conditions
+        self._given = given
+        self._samples = deque[Sample](maxlen=_MAX_SAMPLES)
+        self.restart(conditions.sites, conditions.processes)
+
+    def restart(self, sites: int, processes: int) -> None:
+        """Choose as soon as some rounds of these new sites have been measured."""
+        self.conditions = self.conditions._replace(sites=sites, processes=processes)
+        self.has_chosen = False
+        self._patience = _REVIEW_SAMPLES
+        self._samples.clear()
+
+    def add(self, sample: Sample, current: Choice) -> Choice | None:
+        """Take the `sample` of a round with the `current` choice. Return the choice to make now, if any."""
+        samples = self._samples
+        samples.append(sample)
+        if not self.has_chosen:
+            return self._decide(samples, current, 0.0) if len(samples) >= _FIRST_SAMPLES else None
+        seconds = max(sample.step_seconds * current.every / current.fragments, sample.latency)
+        count = max(_RECENT_SAMPLES, min(round(_RECENT_SECONDS / seconds), _MAX_SAMPLES // 4))
+        if len(samples) < count:
+            return None
+        recent = list(samples)[-count:]
+        if predict_speed_up(self._summarize(recent), current) * _URGENT_GAIN < predict_speed_up(
+            self.conditions, current
+        ):
+            # If a bolder choice keeps failing, it is tried ever more rarely.
+            self._patience = min(2 * self._patience, _MAX_SAMPLES)
+            return self._decide(recent, current, _LEAST_GAIN)
+        return self._decide(samples, current, _LEAST_GAIN) if len(samples) >= max(self._patience, 3 * count) else None
+
+    def _summarize(self, samples: Sequence[Sample]) -> Conditions:
+        medians = Sample(*map(statistics.median, zip(*samples, strict=True)))
+        return self.conditions._replace(**medians._asdict())
+
+    def _decide(self, samples: Sequence[Sample], current: Choice, least_gain: float) -> Choice | None:
+        self.conditions = self._summarize(samples)
+        self.has_chosen = True
+        self._samples.clear()
+        best = choose(self.conditions, self._given)
+        shared = self.conditions._replace(sites=max(2, self.conditions.sites))
+        return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
+
+
+class Tuner(Chooser):
+    """The chooser of one of the `sites`, whose `task` has that many `weights` and an `optimizer` of that name."""
+
+    is_fixed = False
+
+    def __init__(self, task: Task, sites: ElasticGroup, weights: int, optimizer: str, given: Mapping[str, Any]) -> None:
+        self._sites = sites
+        self._given = given
+        self._stored = torch.zeros(1, 1, _TEXT_BYTES, dtype=torch.uint8, device="cpu")
+        task.keep("choice", self._stored, scope="replicated")
+        sites.choice = self._stored.numpy().tobytes().rstrip(b"\0").decode()
+        sites.proposed_choice = sites.choice or None
+        super().__init__(self._parse(sites.choice) if sites.choice else choose_probe(weights, given))
+        self._review = Review(Conditions(weights, 0, 0.0, 0.0, 0.0, task.total_steps, optimizer), given)
+        self._members = set[str]()
+        self._previous: Choice | None = None  # of the round whose times the next commit has
+        self._said: Choice | None = None
+        self._has_warned = False
+        # A user's own loop has no progress display.
+        self._say = log_wrapped if task.total_steps else notice
+
+    def end_round(self) -> None:
+        """Measure, and follow the choice of the round that has just been committed."""
+        sites = self._sites
+        if (commit := sites.membership.last) is None:
+            return
+        proposal = self._review_round(commit)
+        self._previous = self.choice
+        if commit.choice and commit.choice != sites.choice:
+            self.choice = self._parse(commit.choice)
+            sites.choice = commit.choice
+            self._stored.copy_(torch.tensor(list(commit.choice.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
+        sites.proposed_choice = json.dumps(proposal._asdict()) if proposal else sites.choice or None
+        if sites.choice and self._review.has_chosen and not proposal and sites.membership.processes.rank == 0:
+            self._report(commit)
+
+    def _review_round(self, commit: Commit) -> Choice | None:
+        members = set(commit.arrivals)
+        if members != self._members:
+            self._members = members
+            self._review.restart(len(members), min(map(get_size, members)))
+            return None
+        if self._previous != self.choice:
+            return None
+        sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
+        is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
+        sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
+        return self._review.add(sample, self.choice) if sample else None
+
+    def _parse(self, text: str) -> Choice:
+        """Return the choice in `text`, which comes from another site."""
+        values: dict[str, Any] = parse_choice(text)
+        try:
+            choice = Choice(**values)
+            make_codec(choice.compress)
+            is_valid = all(type(count) is int and 0 <= count < 1 << 31 for count in choice[:3])
+            is_valid &= 0 < choice.fragments * max(1, choice.delay) <= choice.every
+            is_valid &= choice.outer_learning_rate > 0 and 0 <= choice.outer_momentum < 1
+        except (TypeError, AttributeError, UsageError):
+            is_valid = False
+        if not (is_valid and len(text.encode()) <= _TEXT_BYTES):
+            raise make_definition_error(f"its choice {text[:_TEXT_BYTES]!r} is invalid")
+        if differing := [name for name, value in self._given.items() if getattr(choice, name) != value]:
+            raise UsageError(
+                f"{flag(differing[0], self._given[differing[0]])} conflicts with the state from which training "
+                f"continues, which has {choice.flags}. Remove that option."
+            )
+        return choice
+
+    def _report(self, commit: Commit) -> None:
+        conditions = self._review.conditions
+        if self._said != self.choice:
+            self._said = self.choice
+            link = f" and {format_bit_rate(conditions.bytes_per_second)}" if conditions.sites > 1 else ""
+            self._say(
+                f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
+                f"auto has chosen --strategy {self.choice.flags}"
+            )
+        if not self._has_warned and (warning := explain_no_gain(conditions, self.choice, commit.arrivals)):
+            self._has_warned = True
+            notice(warning)
+
+
+def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]) -> str:
+    """Return why the sites with these `arrivals` are not expected to beat the fastest of them, or "" if they are."""
+    if len(arrivals) < 2 or not all(each.step_seconds > 0 for each in arrivals.values()):
+        return ""
+    has_batches = all(each.batch > 0 for each in arrivals.values())
+    batches = {site: each.batch if has_batches else 1 for site, each in arrivals.items()}
+    fastest = max(arrivals, key=lambda site: batches[site] / arrivals[site].step_seconds)
+    slowest = max(arrivals, key=lambda site: arrivals[site].step_seconds)
+    pace = arrivals[fastest].step_seconds / arrivals[slowest].step_seconds
+    speed_up = predict_speed_up(conditions, choice, sum(batches.values()) / batches[fastest])
+    if speed_up * pace > 1:
+        return ""
+    verdict = f"A second site cannot help with these settings: {get_name(fastest)} alone would probably finish sooner."
+    if speed_up > 1:
+        return f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch."
+    return (
+        f"{verdict} Steps of {conditions.step_seconds:.2g} s are too short for a link with "
+        f"{format_bit_rate(conditions.bytes_per_second)} and {conditions.latency:.2g} s of latency per round. A larger "
+        "batch or a longer run would gain more."
+    )
