@@ -94,6 +94,7 @@ class Trainer:
     def __init__(self, site, rank, process):
         self.site, self.rank, self.process = site, rank, process
         self.is_leaving = False
+        self.choice = 1.0  # the outer rate, which stands for the settings that `auto` changes
         self.layout = Layout(SHAPES, site.id, rank)
         self.positions = WHOLE[self.layout.find_indices(WHOLE) >= 0]
         self.steps, self.weights, self.membership = 0, torch.zeros(len(self.positions), dtype=torch.float64), None
@@ -130,7 +131,7 @@ class Trainer:
 
     def save(self):
         if self.rank == 0 and self.position.round:  # Each weight is a multiple of the first.
-            self.site.job.disks[self.site.name] = (self.position, self.steps, float(self.weights[0]))
+            self.site.job.disks[self.site.name] = (self.position, self.steps, float(self.weights[0]), self.choice)
 
     def keep(self, _step):
         self.site.kept.add(self.position.job_id)
@@ -154,7 +155,7 @@ class Trainer:
         else:
             loads = site.checkpoint is not None
         if loads:
-            position, self.steps, first = site.checkpoint
+            position, self.steps, first, self.choice = site.checkpoint
             self.weights = first * (self.positions + 1).double()
             self._attach(position, site.job.referee.bases[position.job_id])
         self._enter_until_member()
@@ -169,13 +170,15 @@ class Trainer:
             work()
         except Rejoined as rejoined:
             self.steps, self.weights = rejoined.steps // EVERY, rejoined.tensors["weights"]
+            self.choice = float(rejoined.tensors["choice"])
             self.site.job.referee.check_transfer(self, before)
             return False
         return True
 
     def _export(self):
         padding = torch.zeros(40 * PIECE_BYTES if self.site.job.slow_hosts else 0, dtype=torch.uint8)
-        return State(self.steps * EVERY, {"weights": self.weights, "padding": padding}, {"weights": self.layout.whole})
+        tensors = {"weights": self.weights, "padding": padding, "choice": torch.tensor([self.choice])}
+        return State(self.steps * EVERY, tensors, {"weights": self.layout.whole})
 
     def _train(self):
         membership = self.membership
@@ -221,7 +224,9 @@ class Trainer:
         checksum = float(self.weights.sum())
         sample = membership.processes.sum(checksum) if is_sharded(site.id) else [checksum]
         arrival = Arrival((self.steps + 1) * EVERY, phase, 1, size, 1, share, get_batch(site.name))
-        proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward)
+        # Every process has an opinion of its own, and the weights stay equal only if one of those holds for all.
+        wanted = random.Random(f"{site.id} {self.rank} {self.steps // 3}").choice([0.5, 1.0, 2.0])
+        proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward, choice=json.dumps({"rate": wanted}))
         parts, weight = membership.finish_round(membership.start_round(proposal))
         if is_replayed := isinstance(parts, Replay):
             parts = [(route.locate(whole, len(update)), tensors["values"]) for route, tensors in parts.parts]
@@ -234,7 +239,9 @@ class Trainer:
             mean = sum(n * make_update(name, self.steps) * shares[name] for name, n in examples.items())
             if not torch.allclose(total / weight, mean / (sum(examples.values()) or 1) * (self.positions + 1).double()):
                 raise RuleBroken(f"{site.name} has applied another mean than that of {shares}.")
-            self.steps, self.weights = self.steps + 1, self.weights + total / weight
+            self.steps, self.weights = self.steps + 1, self.weights + self.choice * total / weight
+            earlier, self.choice = self.choice, json.loads(membership.last.choice)["rate"]
+            site.job.faults["new choices"] += earlier != self.choice
             site.has_trained |= not is_replayed
             site.job.faults["rounds that were replayed" if is_replayed else "rounds that were cut short"] += share < 1
             site.job.referee.check_weights(self)
@@ -516,7 +523,7 @@ class SimulatedJob:
         self._stop("unrelated")
         rounds = self.rng.choice([1, 1000] if self.loads_late else [0, 1, 1000])
         position = Position(self.world.take_number(), rounds, 1 << 32)
-        self.disks["unrelated"] = (position, rounds, 7.0) if rounds else None
+        self.disks["unrelated"] = (position, rounds, 7.0, 1.0) if rounds else None
         self.bases["unrelated"] = "unrelated"
         self._start("unrelated")
         self._later(self._draw_seconds() + 1, partial(self._stop, "unrelated"))

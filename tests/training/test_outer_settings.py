@@ -13,7 +13,12 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.models.transformer import GPT
 from anabranch.training.config.schema import Config
-from anabranch.training.outer_settings import OUTER_OPTIONS, choose_outer_settings, resolve_outer_settings
+from anabranch.training.outer_settings import (
+    OUTER_OPTIONS,
+    choose_outer_settings,
+    resolve_outer_settings,
+    resolve_period,
+)
 
 MODEL = "transformer:layers=1,hidden=8,heads=1,vocabulary=256,sequence_length=8"
 TEXT = np.frombuffer(" ".join(f"{n} times {n} is {n**2}." for n in range(150)).encode(), np.uint8)
@@ -62,6 +67,27 @@ def test_settings_go_from_averaging_to_the_published_ones(sites, rate):
 )
 def test_rounds_and_sites_are_counted(options, rounds, sites):
     assert resolve(**options) == choose_outer_settings(rounds, sites)
+
+
+def test_short_period_gets_little_momentum_except_in_a_stored_run():
+    assert resolve(workers=2, every=2) == (0.93, 0.17)
+    assert resolve(workers=2, every=2, rules=7) == choose_outer_settings(250, 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "every"),
+    [
+        ({}, 12),
+        ({"max_steps": 100_000}, 500),
+        ({"strategy": "streaming-diloco", "fragments": 8, "delay": 3}, 24),
+        ({"every": 400}, 400),
+        ({"rules": 7}, None),
+        ({"steps": "plain"}, None),
+    ],
+)
+def test_default_period_fits_the_length_of_a_new_run(options, every):
+    config = Config().with_options(**RUN | {"every": None, "workers": 2} | options)
+    assert resolve_period(config, GPT(8, 1, 1, 8), 4000, config["every"])["every"] == every
 
 
 def test_other_runs_keep_their_values():

@@ -8,6 +8,7 @@ and this process is the switch between them, so the kernel needs no netem. It pr
 import argparse
 import ctypes
 import fcntl
+import heapq
 import os
 import select
 import shutil
@@ -15,7 +16,6 @@ import signal
 import struct
 import subprocess
 import time
-from collections import deque
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,8 +36,14 @@ class Port:
     bytes_per_second: float
     sending_until: float = 0.0
     receiving_until: float = 0.0
-    queue: deque[tuple[float, bytes]] = field(default_factory=deque)  # frames for the host, with their arrival times
+    # A heap of the frames for the host, with the times of their last and first bits. Senders thus take turns.
+    queue: list[tuple[float, float, bytes]] = field(default_factory=list)
     queued_bytes: int = 0
+
+    def compute_arrival(self) -> float:
+        """Return the time at which the host has all of its next frame."""
+        last_bit, first_bit, frame = self.queue[0]
+        return max(last_bit, max(self.receiving_until, first_bit) + len(frame) / self.bytes_per_second)
 
 
 class Switch:
@@ -59,7 +65,7 @@ class Switch:
                 self._deliver_due_frames()
 
     def _compute_timeout(self) -> float:
-        arrivals = [port.queue[0][0] for port in self._ports.values() if port.queue]
+        arrivals = [port.compute_arrival() for port in self._ports.values() if port.queue]
         if not arrivals:
             return 1.0
         seconds = min(arrivals) - time.perf_counter()
@@ -82,16 +88,16 @@ class Switch:
             if receiver.queued_bytes > MAX_QUEUED_BYTES:
                 self.dropped_frames += 1
                 continue
-            begins = max(receiver.receiving_until, sender.sending_until - wire_seconds)
-            receiver.receiving_until = max(begins + len(frame) / receiver.bytes_per_second, sender.sending_until)
-            receiver.queue.append((receiver.receiving_until + self._delay_seconds, frame))
+            last_bit = sender.sending_until + self._delay_seconds
+            heapq.heappush(receiver.queue, (last_bit, last_bit - wire_seconds, frame))
             receiver.queued_bytes += len(frame)
 
     def _deliver_due_frames(self) -> None:
         now = time.perf_counter()
         for port in self._ports.values():
-            while port.queue and port.queue[0][0] <= now:
-                _, frame = port.queue.popleft()
+            while port.queue and (arrival := port.compute_arrival()) <= now:
+                port.receiving_until = arrival
+                *_, frame = heapq.heappop(port.queue)
                 port.queued_bytes -= len(frame)
                 try:
                     os.write(port.tap, frame)

@@ -25,8 +25,8 @@ class Arrival(NamedTuple):
     The site has taken that `share` of the round's steps, each with `batch` examples (0 if that is not known) and in
     `step_seconds`. `rate` is its learning rate, if the outer step depends on that.
 
-    Its previous round has taken `round_seconds` until the commit, of which `data_seconds` lay between the last header
-    and the mean. Both are 0 if that round was not typical. The coordinator answers the site in `round_trip` seconds.
+    Its previous round has taken `round_seconds` until the commit, of which `vote_seconds` came after the exchange.
+    Both are 0 if that round was not typical. The coordinator answers the site in `round_trip` seconds.
     """
 
     step: int
@@ -39,7 +39,7 @@ class Arrival(NamedTuple):
     step_seconds: float = 0.0
     rate: float = 0.0
     round_seconds: float = 0.0
-    data_seconds: float = 0.0
+    vote_seconds: float = 0.0
     round_trip: float = 0.0
 
 

@@ -55,13 +55,13 @@ class Mismatches(RuntimeError):
 class Ballot(NamedTuple):
     """The `result` of the exchange in an `attempt`, for which this process votes.
 
-    The exchange `began` at that time, and has taken `data_seconds` after the last header.
+    The exchange `began` and `ended` at those times.
     """
 
     attempt: str
     result: Any
     began: float
-    data_seconds: float
+    ended: float
 
 
 class Exchanger:
@@ -82,8 +82,8 @@ class Exchanger:
     def add_times(self, proposal: Proposal) -> Proposal:
         """Return `proposal` with the times of the previous round."""
         round_trip = self._client.round_trip if self._client.job else 0.0
-        total, data, round_trip = (round(min(x, 1e9), 4) for x in (*self._seconds, round_trip))
-        arrival = proposal.arrival._replace(round_seconds=total, data_seconds=data, round_trip=round_trip)
+        total, vote, round_trip = (round(min(x, 1e9), 4) for x in (*self._seconds, round_trip))
+        arrival = proposal.arrival._replace(round_seconds=total, vote_seconds=vote, round_trip=round_trip)
         return proposal._replace(arrival=arrival)
 
     def run(self, job: Job, mesh: Mesh, proposal: Proposal) -> Ballot:
@@ -103,7 +103,6 @@ class Exchanger:
                 early = self._workers.start(partial(exchange, assumed))
             headers = wait_for_headers()
             mesh.meter.discard_seconds(usage)
-        checked_at = system.now()
         # Updates of different steps or weights have no meaningful mean, and may not even have the same length.
         if mismatches := find_mismatches(headers):
             raise Mismatches(mismatches)
@@ -116,14 +115,15 @@ class Exchanger:
         if any(header.assumed_weight not in (0, right) for header, right in zip(headers, weights, strict=True)):
             del result, early
             result = exchange(weight)
-        return Ballot(job.attempt, result, began, system.now() - checked_at)
+        return Ballot(job.attempt, result, began, system.now())
 
     def note_commit(self, job: Job, ballot: Ballot) -> None:
         """Learn from the round that `job` has just committed with this process's `ballot`."""
         assert job.last is not None
         # The first round of a group also makes its connections, and a transfer takes a part of the link.
         is_typical = ballot.attempt == self._next_attempt and not job.last.has_followers
-        self._seconds = (self._client.system.now() - ballot.began, ballot.data_seconds) if is_typical else (0.0, 0.0)
+        now = self._client.system.now()
+        self._seconds = (now - ballot.began, now - ballot.ended) if is_typical else (0.0, 0.0)
         self._weights = [*self._weights[-1:], job.last.weights[self._site]]
         self._next_attempt = "" if job.attempt == job.group else job.attempt
 
@@ -140,18 +140,22 @@ class Exchanger:
 
 def _send_header(mesh: Mesh, own: Header) -> Callable[[], list[Header]]:
     """Begin to send the header `own` to the other sites. Return a function that waits for the headers of all sites."""
-    numbers = [*own.arrival, own.length, own.has_changed, own.assumed_weight, *own.sample]
-    row = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+    numbers = [*own.arrival, own.length, own.has_changed, own.assumed_weight]
+    exact = torch.tensor(numbers, dtype=torch.float64, device="cpu").view(torch.float32)
+    sample = torch.tensor(own.sample, dtype=torch.float64, device="cpu").float()  # It is most of the header.
+    row = torch.cat([exact, sample])
     gatherings = mesh.map(lambda route: route.link.start_small_gather(row))
 
     def wait() -> list[Header]:
         for _, request in gatherings:
             request.wait()
-        headers = []
-        for values in gatherings[0][0].tolist():
-            arrival = parse_arrival(values[: len(own.arrival)])
-            length, has_changed, assumed, *sample = values[len(own.arrival) :]
-            headers.append(Header(arrival, int(length), bool(has_changed), sample, assumed))
-        return headers
+        rows = gatherings[0][0]
+        fields = rows[:, : len(exact)].clone().view(torch.float64).tolist()
+        return [
+            Header(parse_arrival(arrival), int(length), bool(has_changed), sums, assumed)
+            for (*arrival, length, has_changed, assumed), sums in zip(
+                fields, rows[:, len(exact) :].tolist(), strict=True
+            )
+        ]
 
     return wait

@@ -44,6 +44,7 @@ _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
 _SECONDS_PER_ROUND = 3e-3  # of a processor
 _SECONDS_PER_VALUE = 8e-9
 _PROBE_BYTES = 128 << 10
+_MIN_PROBE_FRAGMENTS = 4
 _MAX_PROBE_FRAGMENTS = 256
 
 
@@ -108,7 +109,8 @@ def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:
     compress = given.get("compress", _CODECS[0])
     delay = given.get("delay", 1)
     interval = max(1, delay)
-    wanted = min(math.ceil(weights * _count_bytes_per_value(compress) / _PROBE_BYTES), _MAX_PROBE_FRAGMENTS)
+    wanted = math.ceil(weights * _count_bytes_per_value(compress) / _PROBE_BYTES)
+    wanted = min(max(wanted, _MIN_PROBE_FRAGMENTS), _MAX_PROBE_FRAGMENTS, weights)
     if "every" in given:  # Whatever the period is, the first rounds must come soon.
         wanted = min(given["every"] // interval, _MAX_PROBE_FRAGMENTS, weights)
     fragments = given.get("fragments", max(1, wanted))

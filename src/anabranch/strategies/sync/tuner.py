@@ -32,6 +32,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import log_wrapped
 
 _ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
+_HANDLING_SECONDS = 0.005  # in which the threads at both ends pass on a message of any size
 _FIRST_SAMPLES = 3
 _RECENT_SAMPLES = 5
 _RECENT_SECONDS = 2.0  # A shorter disturbance changes nothing.
@@ -59,11 +60,11 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
         return None
     if not sent:
         return Sample(step_seconds, total, _ASSUMED_BYTES_PER_SECOND)
-    data = min(total, max(each.data_seconds for each in arrivals))
     one_way = sum(sorted(each.round_trip for each in arrivals)[-2:]) / 2
+    vote = max(one_way, min(each.vote_seconds for each in arrivals))
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
-    crossings = (len(arrivals) > 2) + (not is_relayed)
-    sending = max(data - crossings * one_way, data / 10, 1e-4)
+    crossings = 1 + (len(arrivals) > 2) + (not is_relayed)
+    sending = max(total - vote - crossings * (one_way + _HANDLING_SECONDS), total / 20)
     return Sample(step_seconds, max(0.0, total - sending), sent / sending)
 
 
@@ -107,7 +108,7 @@ class Review:
         return self._decide(samples, current, _LEAST_GAIN) if len(samples) >= max(self._patience, 3 * count) else None
 
     def _summarize(self, samples: Sequence[Sample]) -> Conditions:
-        medians = Sample(*map(statistics.median, zip(*samples, strict=True)))
+        medians = Sample(*map(statistics.median_low, zip(*samples, strict=True)))
         return self.conditions._replace(**medians._asdict())
 
     def _decide(self, samples: Sequence[Sample], current: Choice, least_gain: float) -> Choice | None:

@@ -1,0 +1,74 @@
+"""The rule of auto, and its decision when to choose again."""
+
+import itertools
+
+import pytest
+
+from anabranch.optim import DEFAULT_RULE
+from anabranch.sites import Arrival
+from anabranch.strategies.registry.parser import parse_strategy
+from anabranch.strategies.sync.choice import Conditions, choose, choose_probe, predict_step_seconds
+from anabranch.strategies.sync.tuner import Review, Sample, explain_no_gain, measure_round
+
+HOME = Conditions(10**6, 2, 0.35, 0.1, 2.5e6, 1000, "muon")
+USUAL = Sample(*HOME[2:5])
+SLOW = USUAL._replace(bytes_per_second=2.5e5)
+
+
+@pytest.mark.parametrize(
+    "given", [{}, {"every": 7}, {"fragments": 9, "delay": 3}, {"delay": 0, "compress": "none"}, {"outer_momentum": 0.5}]
+)
+def test_every_choice_keeps_what_was_given_and_is_repeated_by_its_flags(given):
+    for weights, sites, seconds, steps in itertools.product([10, 7 * 10**9], [1, 16], [0.001, 9], [0, 3, 500]):
+        conditions = HOME._replace(weights=weights, sites=sites, step_seconds=seconds, steps=steps)
+        for choice in (choose(conditions, given), choose_probe(weights, given)):
+            assert given.items() <= choice._asdict().items()
+            strategy = parse_strategy(choice.flags).make(DEFAULT_RULE)
+            assert strategy.carry
+            assert tuple(getattr(strategy, name) for name in choice._fields) == choice
+
+
+@pytest.mark.parametrize("factor", [0.1, 1, 10])
+@pytest.mark.parametrize("sites", [2, 8])
+def test_rounds_are_hidden(factor, sites):
+    conditions = HOME._replace(bytes_per_second=factor * HOME.bytes_per_second, sites=sites)
+    assert predict_step_seconds(conditions, choose(conditions)) < 1.1 * HOME.step_seconds
+
+
+def test_lone_site_trains_plainly_and_long_periods_in_long_runs_get_the_published_values():
+    assert choose(HOME._replace(sites=1))[-2:] == (1, 0)
+    assert choose(HOME._replace(steps=10**5), {"every": 100})[-2:] == (0.6, 0.9)
+
+
+def test_wait_for_a_slower_site_is_not_blamed_on_the_link():
+    late = Arrival(1, 0, 1, step_seconds=2, round_seconds=1.1, vote_seconds=0.05, round_trip=0.05)
+    early = late._replace(step_seconds=1, round_seconds=2.1)
+    assert measure_round([early, late], 1e6, is_relayed=True) == pytest.approx((2, 0.1, 1e6), rel=0.06)
+    assert measure_round([early, late._replace(round_seconds=0)], 1e6, is_relayed=True) is None
+
+
+def list_changes(samples):
+    review, choice, changes = Review(HOME, {}), choose_probe(HOME.weights, {}), {}
+    for number, sample in enumerate(samples):
+        if new := review.add(sample, choice):
+            changes[number] = choice = new
+    return changes
+
+
+def test_choice_ignores_a_hiccup_and_follows_a_lasting_change_both_ways():
+    assert list_changes([USUAL] * 30 + [SLOW] * 2 + [USUAL] * 50) == {2: choose(HOME)}
+    changes = list_changes([USUAL] * 30 + [SLOW] * 40 + [USUAL] * 80)
+    assert list(changes.values()) == [choose(HOME), choose(HOME._replace(**SLOW._asdict())), choose(HOME)]
+    assert list(changes)[1] < 36
+
+
+def test_sites_are_told_why_a_second_cannot_help():
+    def explain(conditions, *seconds):
+        arrivals = {
+            f"{name}#1": Arrival(1, 0, 1, batch=8, step_seconds=x) for name, x in zip("ab", seconds, strict=True)
+        }
+        return explain_no_gain(conditions, choose(conditions), arrivals)
+
+    assert not explain(HOME, 0.35, 0.35)
+    assert "The steps of b take 3.5 times as long" in explain(HOME, 0.1, 0.35)
+    assert "too short for a link" in explain(HOME._replace(step_seconds=0.001), 0.001, 0.001)
