@@ -53,7 +53,8 @@ def main() -> None:
         print(f"A round of {strategy} takes {trips:.2f} round trips.", flush=True)
     rounds = list_rounds(replace(run, model=MODEL, strategy="auto", steps=100, pace=0.35), link, _FALL_STEP)
     print(
-        f"\nThe link falls to a tenth after step {_FALL_STEP}.\n\n| up to step | waiting | new choice |\n|---:|---:|---|"
+        f"\nThe link falls to a tenth after step {_FALL_STEP}.\n\n"
+        "| up to step | waiting | new choice |\n|---:|---:|---|"
     )
     for start in range(0, len(rounds) - 1, _WINDOW):
         before, *window = rounds[start : start + _WINDOW + 1]

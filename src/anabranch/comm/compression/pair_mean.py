@@ -27,7 +27,7 @@ _MAX_LENGTH, _MAX_DISTANT_LENGTH = 16 * BUCKET, 128 * BUCKET
 # MPI sends a long message only after a handshake, whose reply would queue behind the data that goes the other way. The
 # two directions would then take turns.
 _MESSAGE_LENGTH = 2**15
-_PART_BYTES = 32 << 10  # A relay forwards only whole parts, and each may take another connection.
+_PART_BYTES = 96 << 10  # A relay forwards only whole parts, and each may take another connection.
 _MAX_PARTS = 4
 _MAX_BACKGROUND_BUCKETS = 96
 _LAST_LENGTH = 2**12  # No computation is left to hide the last bucket, so it is short.

@@ -14,6 +14,7 @@ frames, each with a `FrameHeader`. The relay reads only that, and forwards the f
 import json
 import re
 import struct
+from collections.abc import Callable
 from functools import cache
 from types import UnionType
 from typing import Any, ClassVar, NamedTuple, get_args, get_origin, get_type_hints
@@ -140,20 +141,27 @@ def _has_fields(content: dict[str, Any], fields: dict[str, Any]) -> bool:
 
 def _fits(value: Any, hint: Any) -> bool:
     """Return whether the JSON `value` has the type `hint`, and a size that is safe to compute with."""
+    return _make_check(hint)(value)
+
+
+@cache
+def _make_check(hint: Any) -> Callable[[Any], bool]:
+    """Return `_fits` for one `hint`. Inspecting that again for each message would take much of the relay's time."""
     origin = get_origin(hint)
+    checks = list(map(_make_check, get_args(hint)))
     if origin is UnionType:
-        return any(_fits(value, option) for option in get_args(hint))
+        return lambda value: any(check(value) for check in checks)
     if origin is list:
-        return type(value) is list and all(_fits(item, get_args(hint)[0]) for item in value)
+        return lambda value: type(value) is list and all(map(checks[0], value))
     if origin is dict:
-        return type(value) is dict and all(_fits(key, str) and _fits(x, get_args(hint)[1]) for key, x in value.items())
+        return lambda value: type(value) is dict and all(map(checks[0], value)) and all(map(checks[1], value.values()))
     if hint is JobJson:
-        return type(value) is dict and _has_fields(value, _get_fields(Job))
+        return lambda value: type(value) is dict and _has_fields(value, _get_fields(Job))
     if issubclass(hint, tuple):
         hints = _get_fields(hint).values()
-        return type(value) is list and len(value) == len(hints) and all(map(_fits, value, hints))
+        return lambda value: type(value) is list and len(value) == len(hints) and all(map(_fits, value, hints))
     if hint is float:
-        return type(value) in (int, float) and abs(value) < 1e300
+        return lambda value: type(value) in (int, float) and abs(value) < 1e300
     if hint is int:
-        return type(value) is int and abs(value) < 1 << 63
-    return type(value) is hint and (hint is not str or len(value) <= _MAX_STRING)
+        return lambda value: type(value) is int and abs(value) < 1 << 63
+    return lambda value: type(value) is hint and (hint is not str or len(value) <= _MAX_STRING)
