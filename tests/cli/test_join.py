@@ -135,7 +135,7 @@ def test_coordinator_listens_on_loopback_only(launcher):
         ("--join 127.0.0.1:1 --site a --strategy gossip", "cannot lose or gain a site"),
         ("--join 127.0.0.1:1 --site a --strategy allreduce", "Set --min-sites"),
         ("--join 127.0.0.1:1 --site a --strategy diloco --patience 2", "cannot be combined with --patience"),
-        ("--join 127.0.0.1:1 --site a", "Set --every"),
+        ("--join 127.0.0.1:1 --site a --strategy averaging", "Set --every"),
     ],
 )
 def test_options_that_do_not_suit_a_site_are_rejected(arguments, message, capsys, tmp_path):

@@ -514,7 +514,7 @@ class SimulatedJob:
 
     def _start_stranger(self):
         """Start a site with another model, and perhaps with more rounds than the job."""
-        self.disks["stranger"] = self.rng.choice([None, (Position(1, 1000, 1 << 32), 1000, 0.0)])
+        self.disks["stranger"] = self.rng.choice([None, (Position(1, 1000, 1 << 32), 1000, 0.0, 1.0)])
         self._start("stranger", "another")
         self._later(self._draw_seconds() + 1, partial(self._stop, "stranger"))
 
