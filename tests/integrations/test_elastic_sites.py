@@ -280,7 +280,12 @@ def test_untrained_site_waits_for_the_checkpoint_and_the_lost_rounds_are_reporte
     state = abandon_job(coordinator, 4, 13)
     untrained = start(train, coordinator, 1, min_replicas=1, steps=24)
     wait_until(lambda: any("has reached round 3, but this site's weights" in str(each.message) for each in recwarn))
-    hook = at_step(4, lambda replica: replica.size > 1 or await_newcomer(replica))  # It may be admitted at once.
+
+    def has_newcomer(replica):  # It may be admitted at once.
+        protocol = replica._elastic_group.membership.protocol
+        return replica.size > 1 or protocol.admission.list_waiting(protocol.client.job)
+
+    hook = at_step(4, lambda replica: wait_until(lambda: has_newcomer(replica)))
     _, untrained = finish(
         start(train, coordinator, 0, state=state, min_replicas=1, steps=24, before_step=hook), untrained
     )

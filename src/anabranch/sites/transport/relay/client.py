@@ -156,7 +156,6 @@ class RelayClient(JobClient):
 
     def _note_failure(self, error: DialError) -> None:
         """Record why the coordinator cannot be reached, or raise an error if another try cannot help."""
-        self.problem = str(error)
         trace(self.process, "cannot connect to the coordinator: %s", error)
         # Once the job runs, another certificate may be a network's login page, or a restart with the wrong keys.
         if error.cause == "token" or (error.cause == "certificate" and self.job is None):
@@ -164,6 +163,7 @@ class RelayClient(JobClient):
             raise kind(
                 f"The site {get_name(self.process)} cannot use {self.coordinator}: {error}. {error.remedy}"
             ) from None
+        self.problem = str(error)
 
     async def _write(self, connection: ClientWebSocketResponse) -> None:
         async def send(message: dict[str, Any]) -> None:
@@ -185,12 +185,13 @@ class RelayClient(JobClient):
             await send({"type": "bye"})
 
     async def _read(self, connection: ClientWebSocketResponse) -> None:
-        self.problem = "the connection was lost"  # in case it ends before any answer
+        has_answer = False
         while (message := await connection.receive()).type == WSMsgType.TEXT:
             answer = json.loads(message.data)
             if "echo" in answer:
                 self._note_answer(answer["echo"])
                 self.problem = ""
+                has_answer = True
             if "settings" in answer:
                 self._job_definition = dict([answer["settings"]])
             if "job" in answer:
@@ -207,6 +208,8 @@ class RelayClient(JobClient):
                 f"The coordinator at {self.coordinator} has rejected {message.extra} from this site. Use the same "
                 "release of Anabranch on both."
             )
+        if not has_answer:
+            self.problem = "the connection was lost"
 
 
 class RelayPeers(BasePeers):
