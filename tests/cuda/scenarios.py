@@ -141,6 +141,7 @@ def strategies():
     """Return the largest difference between the GPU and the CPU for each strategy."""
     names = [*catalogue.SELF_CONTAINED, *(f"allreduce --compress {codec}" for codec in CODECS)]
     names += ["diloco --compress int8", "diloco --offload", "streaming-diloco --offload", "gossip --neighbours ring"]
+    names += [f"streaming-diloco --carry --compress none{offload}" for offload in ("", " --offload")]
     result = {}
     if dist.get_world_size() > 2:  # Only messages to single peers depend on the number of ranks.
         names = [name for name in names if name.startswith(("gossip", "signsgd", "streaming")) or "topk" in name]

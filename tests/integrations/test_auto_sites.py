@@ -127,3 +127,25 @@ def test_sites_without_a_strategy_learn_and_store_their_choice(coordinator, tmp_
     options = state["job"]["definition"]["options"]
     assert options["strategy"] == "auto"
     assert options.keys() >= set(Choice._fields)
+
+
+def test_trainer_callback_takes_auto(coordinator, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    from anabranch.integrations.transformers import SpreadCallback
+
+    class Model(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.net = make_model()
+
+        def forward(self, x):
+            return self.net(x) if len(x) == 8 else {"loss": self.net(x).square().mean()}
+
+    settings = {"per_device_train_batch_size": 1, "max_steps": 16, "save_steps": 9, "disable_tqdm": True}
+    arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True, report_to=[], **settings)
+    callback = SpreadCallback("auto", join=coordinator.address, site="a", min_sites=2, **coordinator.invite("a"))
+    data = [{"x": torch.ones(6, dtype=torch.float64)}] * 5
+    trainer = transformers.Trainer(Model(), arguments, train_dataset=data, callbacks=[callback])
+    loop = start(train, coordinator, 0, "auto", model=Model(), every=None)
+    trainer.train()
+    assert torch.equal(flatten(trainer.model), loop.result(scale_timeout(100)).weights)

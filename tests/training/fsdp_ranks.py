@@ -101,6 +101,7 @@ def list_cases(folder):
     outer_adam = DiLoCo(every=3, outer_optimizer=partial(torch.optim.Adam, lr=0.01))
     strategies = ["allreduce", "allreduce --overlap", "averaging --every 2", "diloco --every 3", "bmuf --every 2"]
     strategies += ["slowmo --every 2", "gossip", "post-local --every 2", "streaming-diloco --every 4 --compress none"]
+    strategies += ["streaming-diloco --carry --every 2 --compress none"]
     return {name: awkward | {"strategy": name} for name in strategies} | {
         **{name: awkward | {"strategy": name, "optimizer": "sgd"} for name in ("signsgd", "easgd-sync")},
         "clipping": awkward | {"clip_norm": 0.05, "optimizer": "sgd"},

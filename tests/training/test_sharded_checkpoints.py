@@ -193,6 +193,7 @@ def build():
         ("allreduce", "adamw"),
         ("diloco --every 3 --compress int8", "adamw"),
         ("streaming-diloco --every 4 --compress int8", "adamw"),
+        ("streaming-diloco --carry --every 4 --compress int8 --outer-momentum 0.3", "adamw"),
         ("slowmo --every 3", "sgd"),
         ("easgd-sync --every 3", "sgd"),
         ("averaging --every 3", lambda module: torch.optim.AdamW(p for p in module.parameters() if p.requires_grad)),

@@ -49,6 +49,8 @@ def main(arguments: Sequence[str]) -> int:
     processes = count_mpi_ranks() or count_torchrun_ranks() or 1
     if "split" not in passed:  # A site may return with another number of processes.
         added.append(f"--model-parallel={processes}")
+    if "world" not in passed:  # The backend of its last start may not suit this launcher.
+        added.append("--backend=auto")
     if processes > 1 and "cut" not in passed:
         added.append("--parallelism=fsdp")
     return train.main([*others, *added])

@@ -21,7 +21,7 @@ from anabranch.utils.status import log_wrapped
 OUTER_OPTIONS = ("outer_learning_rate", "outer_momentum")
 _STRATEGIES = ("diloco", "streaming-diloco")
 _LEAST_ROUNDS = 40
-_SHORTEST_PERIOD = 4
+_SHORTEST_PERIOD = 8
 
 
 def is_language_model(module: nn.Module) -> bool:
