@@ -40,6 +40,7 @@ _REVIEW_SAMPLES = 16
 _MAX_SAMPLES = 512
 _URGENT_GAIN = 1.12
 _LEAST_GAIN = 1.03
+_UNEQUAL_PACE = 0.75
 _TEXT_BYTES = 256
 
 
@@ -216,7 +217,7 @@ def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[st
     if speed_up * pace > 1:
         return ""
     verdict = f"A second site cannot help with these settings: {get_name(fastest)} alone would probably finish sooner."
-    if speed_up > 1:
+    if speed_up > 1 and pace < _UNEQUAL_PACE:
         return f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch."
     return (
         f"{verdict} Steps of {conditions.step_seconds:.2g} s are too short for a link with "
