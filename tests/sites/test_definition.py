@@ -13,7 +13,7 @@ from torch.distributed import HashStore, PrefixStore
 from anabranch.errors import UsageError
 from anabranch.sites import Coordinator, Position, compare_properties
 from anabranch.sites.log.job import Job, Origin
-from anabranch.sites.log.origins import UNKNOWN_MODEL, Weights, judge
+from anabranch.sites.log.origins import UNKNOWN_MODEL, Weights, compare_origins
 from anabranch.sites.transport.direct.handshake import reserve_store
 from anabranch.sites.transport.direct.store_client import StoreClient
 from anabranch.sites.transport.relay import hub
@@ -46,7 +46,7 @@ def test_trained_weights_give_way_only_to_their_own_continuation(site, job, verd
     both = [
         Weights(Position(number, rounds, 0), Origin(*origin)) for number, (rounds, *origin) in enumerate([site, job])
     ]
-    assert judge(*both) == verdict
+    assert compare_origins(*both) == verdict
 
 
 def compare(*modules):

@@ -132,7 +132,7 @@ class Referee:
             if self.bases[old] not in ("", self.bases[new]) and (before.members or has_trained or is_random):
                 raise RuleBroken("Unrelated weights have replaced those of a trained model.")
             if has_trained and (old in self._from_checkpoint or job.position.round <= before.position.round):
-                raise RuleBroken("Unrelated weights have replaced a job that had not begun anew, or had more rounds.")
+                raise RuleBroken("Unrelated weights have replaced a job that had not begun again, or had more rounds.")
         wins_at_start = self.bases[new] and not (self.bases[old] or before.position.round)
         if before.members and job.position.round <= before.position.round and not wins_at_start:
             raise RuleBroken("A state without more rounds has replaced a job that has members.")

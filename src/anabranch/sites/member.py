@@ -25,7 +25,7 @@ from anabranch.sites.definition import parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
-from anabranch.sites.log.origins import Weights, describe_unrelated, judge
+from anabranch.sites.log.origins import Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.processes import SiteProcesses
@@ -228,7 +228,7 @@ class Membership:
         """
         held = self.protocol.admission.weights
         offered = Weights(saved, Origin(is_resumed=True))
-        if judge(offered, held) == "refuse":
+        if compare_origins(offered, held) == "refuse":
             raise UsageError(f"The site {self.name} cannot load this state: {describe_unrelated(offered, held)}.")
         self._is_provisional = False
         # The others may stop waiting for a newer state from this site. If it brings one, `attach_state` tells them.

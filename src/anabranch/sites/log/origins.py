@@ -1,11 +1,11 @@
-"""Whose weights a job continues from, if a site brings others.
+"""The choice of the weights from which a job continues, if a site brings others.
 
 Within one job, the later state wins. Weights of different jobs are unrelated, and only these may give way:
 
     weights                                         give way to
     random, before the first round                  any
     of a trained model, before the first round      those that began from the same model
-    of a job that has run since it began anew       the same, if those have more rounds
+    of a job that has run since it began again       the same, if those have more rounds
 
 The last are what a job has after its coordinator and all its sites were lost, and one without a checkpoint returned
 first. Weights that have been resumed from a checkpoint give way only to a later state of their own job.
@@ -44,7 +44,7 @@ class Weights(NamedTuple):
         return f"round {self.position.round:,} of a job that began from {base}" if self.position.round else base
 
 
-def judge(site: Weights, job: Weights) -> Verdict:
+def compare_origins(site: Weights, job: Weights) -> Verdict:
     """Return whether a `site` takes the weights of a `job`, replaces them with its own, or must stay out."""
     if site.position.job_id == job.position.job_id:
         return "replace" if site.position.is_after(job.position) else "follow"
@@ -54,7 +54,7 @@ def judge(site: Weights, job: Weights) -> Verdict:
 
 
 def describe_unrelated(site: Weights, job: Weights) -> str:
-    """Return why a `site` that `judge` has refused must stay out of `job`, and what to do."""
+    """Return why a `site` that `compare_origins` has refused must stay out of `job`, and what to do."""
     comparison = f"It has {site.describe()}, and the coordinator has {job.describe()}"
     if site.position.round:
         return (

@@ -20,7 +20,7 @@ from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter, LinkEvent, Request, Resume
 from anabranch.sites.log.job import Job, Origin, Position, get_name
-from anabranch.sites.log.origins import Verdict, Weights, describe_unrelated, judge
+from anabranch.sites.log.origins import Verdict, Weights, compare_origins, describe_unrelated
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
@@ -150,7 +150,7 @@ class Admission:
             self._seen = None if job.is_finished else job
         held = self._held
         is_outside = is_ours and self._site not in job.members
-        if held and is_outside and judge(Weights.of(held), Weights.of(job)) == "follow":
+        if held and is_outside and compare_origins(Weights.of(held), Weights.of(job)) == "follow":
             self._held = None
 
     def _find_newer(self, job: Job) -> Job | None:
@@ -162,7 +162,7 @@ class Admission:
         if held is None:
             return None
         if job.settings_hash == held.settings_hash:
-            return held if judge(Weights.of(held), Weights.of(job)) == "replace" else None
+            return held if compare_origins(Weights.of(held), Weights.of(job)) == "replace" else None
         return None if job.members or job.has_progress else held
 
     # Becoming a member.
@@ -278,7 +278,7 @@ class Admission:
         return self._position.job_id == job.position.job_id
 
     def _judge(self, job: Job) -> Verdict:
-        return judge(self.weights, Weights.of(job))
+        return compare_origins(self.weights, Weights.of(job))
 
     def _has_new_plan(self, job: Job) -> bool:
         """Return whether this site continues `job` after a change of its plan, and so may have other settings.
@@ -320,7 +320,7 @@ class Admission:
             self.warn(
                 "replaced",
                 job.position.origin,
-                f"The job had begun anew, and reached round {job.position.round:,}. This site's state of round "
+                f"The job had begun again, and reached round {job.position.round:,}. This site's state of round "
                 f"{position.round:,} replaces that.",
             )
         if job.members:

@@ -66,7 +66,7 @@ class Choice(NamedTuple):
 
 
 class Conditions(NamedTuple):
-    """What the choice depends on.
+    """The facts on which the choice depends.
 
     Attributes:
         weights: Number of trained weights.

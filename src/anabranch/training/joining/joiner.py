@@ -84,7 +84,7 @@ class Joiner:
 
     @property
     def adoption(self) -> str:
-        """What `lead` has adopted, as text for `follow`."""
+        """The options that `lead` has adopted, as text for `follow`."""
         return self._adoption
 
     def follow(self, config: Config, adoption: str) -> ResolvedRun:
