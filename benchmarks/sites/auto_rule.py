@@ -36,7 +36,7 @@ from harness.results import Results, interpolate_cost
 
 
 class Case(NamedTuple):
-    """A transformer with Muon, or a CNN on MNIST with SGD."""
+    """A transformer with Muon, or a CNN on MNIST with SGD, whose test error takes the place of the loss."""
 
     optimizer: str
     rate: float
@@ -66,7 +66,8 @@ def train(optimizer: str, rate: float, steps: int, strategy: str, workers: int, 
         return train_with_fit(run, workers=workers)[0]
     options = {"learning_rate": rate, "momentum": 0.9, "clip_norm": 1, "schedule": "wsd", "batch_size": 8}
     options |= {"strategy": f"{strategy} --early-momentum 0.9", "workers": workers, "max_steps": steps, "seed": seed}
-    return anabranch.fit(make_cnn, "mnist", threads=1, progress=False, **options).test_loss
+    torch.manual_seed(seed)
+    return anabranch.fit(make_cnn(), "mnist", threads=1, progress=False, **options).test_error
 
 
 def iter_rivals(conditions: Conditions, chosen: Choice) -> Iterator[Choice]:
@@ -104,7 +105,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, help="Directory for the losses. Default: a new temporary one.")
     parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
-    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--seeds", type=int, default=1, help="Seeds whose median counts. Default: 1.")
     options = parser.parse_args()
     (folder := options.out or Path(tempfile.mkdtemp(prefix="auto-rule-"))).mkdir(parents=True, exist_ok=True)
     results = Results(folder / "auto_rule.jsonl")

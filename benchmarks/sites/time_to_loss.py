@@ -123,7 +123,7 @@ class Benchmark:
 
     def _make_candidate(self, library: str, sites: int, optimizer: str) -> Run:
         options = self._options
-        rate = 0.001 if optimizer == "adamw" else 0.01 if options.paced else 0.005
+        rate = 0.0015 if optimizer == "adamw" else 0.01 if options.paced else 0.005
         run = Run(options.model, options.batch_size, library, VARIANTS[library][0], sites, optimizer, rate)
         steps = options.steps * (1.5 if optimizer == "adamw" else 1)
         return complete_round(replace(run, momentum=0.8, pace=PACE * options.paced), steps)

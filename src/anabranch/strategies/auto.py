@@ -15,7 +15,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.registry.declaration import AUTO, Exchange, declared, describe_rounds
-from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task import Task, name_optimizer
 from anabranch.strategies.sync.carry import Chooser, train_with_carry
 from anabranch.strategies.sync.choice import Choice, Conditions, choose
 from anabranch.strategies.sync.fragments import Fragments, locate_blocks
@@ -61,13 +61,14 @@ class Auto:
         given = {name: x.item() if isinstance(x, np.generic) else x for name, x in values.items() if x is not None}
         blocks = locate_blocks(comm, task.objective.shapes() or [task.objective.weights.shape])
         weights = sum(block.full_shape.numel() for block in blocks)
+        optimizer = name_optimizer(task, self.rule)
         chooser: Chooser
         if task.sites:
             from anabranch.strategies.sync.tuner import Tuner  # A run without sites loads none of that package.
 
-            chooser = Tuner(task, task.sites, weights, self.rule.name, given)
+            chooser = Tuner(task, task.sites, weights, optimizer, given)
         else:  # A result must not depend on the clock here, since every backend gives the same.
-            free_link = Conditions(weights, comm.size, 1e6, 0.0, math.inf, optimizer=self.rule.name)
+            free_link = Conditions(weights, comm.size, 1e6, 0.0, math.inf, optimizer=optimizer)
             chooser = Chooser(choose(free_link, {"compress": NONE} | given))
             if comm.size > 1 and comm.rank == 0:
                 log_wrapped(f"auto measures only the links of sites. For a fast link it takes {chooser.choice.flags}")

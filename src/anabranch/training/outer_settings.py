@@ -14,6 +14,7 @@ from anabranch.strategies.sync.choice import get_published_rate as get_published
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import ReplacedOptimizer
 from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.formatting import format_count
 from anabranch.utils.status import log_wrapped
@@ -60,7 +61,8 @@ def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> 
     rounds = math.ceil(steps / every)
     if config["carry"]:
         schedule = Choice(every, 1, 1 if config["delay"] is None else config["delay"], config["compress"] or "fp4")
-        rate, momentum = with_outer_settings(schedule, sites, steps, config.training.optimizer, {})[-2:]
+        name = "" if isinstance(config.training.optimizer, ReplacedOptimizer) else config.training.optimizer
+        rate, momentum = with_outer_settings(schedule, sites, steps, name, {})[-2:]
     elif config.run.behavior.suited_period:
         rate, momentum = choose_outer_settings(rounds, sites, every)
     else:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from torch import nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError
@@ -45,11 +45,12 @@ def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> Non
 
 
 def with_optimizer_name(strategy: Strategy, optimizers: Sequence[Optimizer]) -> Strategy:
-    """Return `strategy`, which if it is auto now knows whether the loop uses Muon."""
+    """Return `strategy`, which if it is auto now knows the nearest named optimizer to those of the loop."""
+    if catalogue.name_of(strategy) != AUTO or all(isinstance(each, SGD) for each in optimizers):
+        return strategy
     uses_muon = any("muon" in type(each).__name__.lower() for each in optimizers)
-    if uses_muon and catalogue.name_of(strategy) == AUTO:
-        return cast(Strategy, replace(cast(Any, strategy), rule=replace(DEFAULT_RULE, name="muon")))
-    return strategy
+    rule = replace(DEFAULT_RULE, name="muon" if uses_muon else "adamw")
+    return cast(Strategy, replace(cast(Any, strategy), rule=rule))
 
 
 def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:

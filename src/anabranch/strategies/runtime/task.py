@@ -768,6 +768,11 @@ def get_roles(task: Task) -> TensorRoles:
     return task._state.roles
 
 
+def name_optimizer(task: Task, rule: Rule) -> str:
+    """Return the name of the optimizer that `task` builds for `rule`, or "" if a user's function may replace that."""
+    return "" if task._make_optimizer and rule.name == "sgd" else rule.name
+
+
 def keep_last_edits(task: Task) -> None:
     """Restore the weights that a callback set after the last step, which a strategy's final round may have moved."""
     task._edits.apply()

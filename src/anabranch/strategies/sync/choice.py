@@ -25,14 +25,20 @@ from typing import Any, NamedTuple
 import torch
 
 from anabranch.comm.compression import make_codec
+from anabranch.optim.settings import ADAMS
 
 PUBLISHED_MOMENTUM = 0.9
 _PUBLISHED_RATES = {8: 0.8, 2: 0.6, 1: 0.4}  # by the least number of sites
 _PUBLISHED_PERIOD = 30
 _ROUNDS_WITHOUT_MOMENTUM = 20
 _HORIZON_PER_ROUND = 0.01
-_MUON_EXPONENT = 0.35
-_MAX_MUON_RATE = 1.7  # At 2, a direction that all sites minimize within a round would oscillate for ever.
+# The mean of several sites' updates is less noisy and shorter than each, so some optimizers gain from a longer step.
+# At a rate of 2, a direction that all sites minimize within a round would oscillate for ever.
+_RATE_EXPONENT = 0.35
+_MAX_RATES = {"muon": 1.7, "sgd": 1.3}
+# Adam's momentum overshoots when the merges are frequent and late, and two sites do better with a shorter step.
+_DAMPED_RATE = 0.8
+_MAX_DAMPED_PERIOD = 4
 
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
@@ -75,7 +81,7 @@ class Conditions(NamedTuple):
         latency: Seconds that a round takes apart from its bytes.
         bytes_per_second: Rate at which the slowest site sends in a round.
         steps: Length of the run, or 0 if it is unknown.
-        optimizer: Name of the inner optimizer.
+        optimizer: Name of the inner optimizer, or "" if it is unknown.
         processes: Number of processes that share the work of a round in the smallest site.
     """
 
@@ -85,7 +91,7 @@ class Conditions(NamedTuple):
     latency: float
     bytes_per_second: float
     steps: int = 0
-    optimizer: str = "sgd"
+    optimizer: str = ""
     processes: int = 1
 
 
@@ -184,12 +190,15 @@ def with_outer_settings(choice: Choice, sites: int, steps: int, optimizer: str, 
     # SGD has its own high momentum, and an outer one is unstable if the updates are late or coarse.
     is_timely = 4 * choice.delay <= choice.every and _count_bytes_per_value(choice.compress) >= 0.5
     momentum = 0.0
-    if is_timely and sites > 1 and optimizer != "sgd" and "outer_learning_rate" not in given:
+    if is_timely and sites > 1 and optimizer in ADAMS and "outer_learning_rate" not in given:
         momentum = choose_outer_settings(steps // choice.every, sites, choice.every)[1]
     momentum = given.get("outer_momentum", momentum)
     rate = _choose_outer_rate(momentum, sites)
-    if optimizer == "muon" and (choice.delay <= 2 or is_timely):  # The mean of orthogonal updates is shorter than each.
-        rate += (min(sites**_MUON_EXPONENT, _MAX_MUON_RATE) - 1) * (1 - momentum / PUBLISHED_MOMENTUM) ** 2
+    if choice.delay <= 2 or is_timely:
+        longest = min(sites**_RATE_EXPONENT, _MAX_RATES.get(optimizer, 1))
+        rate += (longest - 1) * (1 - momentum / PUBLISHED_MOMENTUM) ** 2
+    if optimizer in ("adam", "adamw") and sites > 1 and choice.every <= _MAX_DAMPED_PERIOD:
+        rate *= min(1, _DAMPED_RATE * (sites / 2) ** _RATE_EXPONENT)
     return choice._replace(
         outer_learning_rate=given.get("outer_learning_rate", round(rate, 2)), outer_momentum=momentum
     )
