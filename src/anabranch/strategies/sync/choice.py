@@ -6,7 +6,7 @@ The rule takes the settings with the highest predicted speed-up over one site. T
   grows with the period, the delay and the coarseness of the codec, and falls with the length of the run.
 - A step takes longer by the processor time of the rounds, and by any part of a round that the delay does not hide.
 
-The constants of x are fitted to a small transformer with Muon, in runs of 240 and 1,200 steps on two and four sites.
+The constants of x are fitted to small transformers with Muon, in runs of 160 to 1,200 steps on two and four sites.
 They rank settings, and promise no speed-up: a batch that is already large gains less. `benchmarks/sites/auto_rule.py`
 compares the result with settings found by hand.
 
@@ -177,9 +177,9 @@ def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None
     period = choice.every
     waste = 0.0
     if _count_bytes_per_value(choice.compress) < 0.5:  # Much of an update then waits in the residual for a round.
-        period = 2 * period + (1 if conditions.sites == 2 else 2)
+        period = 2 * period + (0 if conditions.sites == 2 else 2)
         waste = 0.01
-    for odds in (0.05 + 0.05 * (period * shortness) ** 0.9, 0.03 * choice.delay**1.5 * math.sqrt(shortness)):
+    for odds in (0.05 + 0.05 * (period * shortness) ** 0.9, 0.03 * choice.delay**1.8 * math.sqrt(shortness)):
         waste += odds / (1 + odds)
     worth = worth or conditions.sites
     return worth / (1 + (worth - 1) * waste) * conditions.step_seconds / predict_step_seconds(conditions, choice)
