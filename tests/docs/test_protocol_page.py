@@ -9,7 +9,13 @@ from anabranch.sites.log import events
 
 ROOT = Path(anabranch.__file__).parent
 TEXT = (Path(__file__).parents[2] / "docs/reference/protocol.md").read_text(encoding="utf-8")
-SOURCES = ("sites/**/*.py", "strategies/sync/*.py", "strategies/base.py", "training/site_run.py")
+SOURCES = (
+    "sites/**/*.py",
+    "strategies/sync/*.py",
+    "strategies/base.py",
+    "training/site_run.py",
+    "training/joining/*.py",
+)
 OTHER_WORDS = {"spread", "digest", "DEBUG", "anabranch.sites"}
 
 
