@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -67,17 +68,26 @@ def open_links(client, sites):
         yield lanes.open(LinkMeter())
 
 
+def map_at_once(function, items):
+    """Call `function` in many threads. One would wait for all clients' turns at the interpreter after each call."""
+    with ThreadPoolExecutor(64) as pool:
+        return list(pool.map(function, items))
+
+
 def run_round(clients, links):
     job = clients[0].job
+
+    def vote(client):
+        site = get_site(client.process)
+        client.post_together(Vote(attempt=job.attempt, site=site), get_size(site))
+
     for client in clients:
         if client.process.endswith("#0"):
             arrival = Arrival(job.position.round, 0, 1.0, *(1 + random.random() for _ in range(10)))
             client.post(Arrive(attempt=job.attempt, site=get_site(client.process), arrival=arrival))
-    requests = [link.start_small_gather(torch.rand(160))[1] for link in links]
+    requests = map_at_once(lambda link: link.start_small_gather(torch.rand(160))[1], links)
     wait_until(lambda: all(request.done() for request in requests))
-    for client in clients:
-        site = get_site(client.process)
-        client.post_together(Vote(attempt=job.attempt, site=site), get_size(site))
+    map_at_once(vote, clients)
     wait_until(lambda: all(client.job.position.round > job.position.round for client in clients))
 
 

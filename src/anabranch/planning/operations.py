@@ -16,7 +16,7 @@ MILESTONES = 5
 """The checkpoints that a planned command keeps for good."""
 
 _MAX_SITE_PROCESSES = 1024
-_MAX_BEAT_SECONDS = 10.0  # A lost site would go unnoticed for too long.
+_MAX_BEAT_SECONDS = 20.0  # A lost site would go unnoticed for too long.
 _OPTIMIZER_STATES = 2
 _LONG_REJOIN_SECONDS = 1800
 _LARGE_DISK = 1e12
@@ -56,7 +56,7 @@ def describe_operations(row: PlanRow, sites: Sequence[Share]) -> Iterator[tuple[
     if sizes_of_sites := [share.topology.size for share in sites]:
         processes = sum(sizes_of_sites)
         text = (
-            f"The coordinator hears from {format_count(len(sites), 'site')} with {processes:,} processes every "
+            f"The coordinator gets heartbeats from {processes:,} processes at {format_count(len(sites), 'site')} every "
             f"{choose_beat_seconds(sizes_of_sites):.2g} s, and works for {predict_serving(len(sites), processes):.2g} "
             "s in each round, which the times include."
         )

@@ -20,7 +20,7 @@ MAX_PROMPT_BEAT_SECONDS = 0.4
 """The longest time between two heartbeats at which a process that misses one still counts as live."""
 
 _DEFAULT_HEARTBEAT_SECONDS = 10.0
-_BEATS_PER_SECOND = 550  # of all processes together
+_BEATS_PER_SECOND = 300  # of all processes together. Each costs a slow core nearly a millisecond.
 _SITES_READ_PER_SECOND = 80  # by one process, whose training cannot use the interpreter meanwhile
 _STATUSES_PER_BEAT = 12  # Passing on this number costs the coordinator as much as receiving one.
 
