@@ -40,7 +40,8 @@ def resolve_device(config: Config) -> Config:
     """Return `config` with device "auto" replaced by "cpu" or "cuda", and make this process's GPU the current one."""
     training = config.training
     if training.device == "auto" and not gpus.count():
-        logger.info("device auto: using the CPU, because torch finds no GPU")
+        if not local_rank():
+            logger.info("device auto: using the CPU, because torch finds no GPU")
         training = replace(training, device="cpu")
     if training.device in ("auto", "cuda"):
         gpus.select(local_rank())
