@@ -40,11 +40,26 @@ def test_lone_site_trains_plainly_and_long_periods_in_long_runs_get_the_publishe
     assert choose(HOME._replace(steps=10**5), {"every": 100})[-2:] == (0.6, 0.9)
 
 
+@pytest.mark.parametrize("optimizer", ["adam", "adamw", "muon", "sgd", ""])
+def test_outer_step_never_shortens_a_steady_update(optimizer):
+    """With a low inner rate, the sites would then fall behind a single one."""
+    for sites, steps, every in itertools.product([2, 3, 16], [0, 200, 10**5], [1, 2, 4, 5, 30]):
+        choice = choose(HOME._replace(sites=sites, steps=steps, optimizer=optimizer), {"every": every})
+        assert choice.outer_learning_rate / (1 - choice.outer_momentum) >= 1
+
+
 def test_wait_for_a_slower_site_is_not_blamed_on_the_link():
     late = Arrival(1, 0, 1, step_seconds=2, round_seconds=1.1, vote_seconds=0.05, round_trip=0.05)
     early = late._replace(step_seconds=1, round_seconds=2.1)
     assert measure_round([early, late], 1e6, is_relayed=True) == pytest.approx((2, 0.1, 1e6), rel=0.06)
     assert measure_round([early, late._replace(round_seconds=0)], 1e6, is_relayed=True) is None
+
+
+def test_slow_round_of_a_few_bytes_is_not_blamed_on_the_bandwidth():
+    arrival = Arrival(1, 0, 1, step_seconds=0.12, round_seconds=0.3, vote_seconds=0.01, round_trip=0.01)
+    sample = measure_round([arrival] * 2, 5, is_relayed=True)
+    assert sample.latency == pytest.approx(0.3, rel=0.01)
+    assert choose(Conditions(9, 2, *sample, steps=40)).compress == "fp4"
 
 
 def list_changes(samples):

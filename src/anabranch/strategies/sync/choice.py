@@ -35,12 +35,10 @@ _SHORTEST_PERIOD = 8
 _ROUNDS_WITHOUT_MOMENTUM = 20
 _HORIZON_PER_ROUND = 0.01
 # The mean of several sites' updates is less noisy and shorter than each, so some optimizers gain from a longer step.
-# At a rate of 2, a direction that all sites minimize within a round would oscillate for ever.
+# At a rate of 2, a direction that all sites minimize within a round would oscillate for ever. Adam stays at 1.
+# A lower rate gains a little if its own rate is high, but otherwise makes two sites learn more slowly than one.
 _RATE_EXPONENT = 0.35
 _MAX_RATES = {"muon": 1.7, "sgd": 1.3}
-# Adam's momentum overshoots when the merges are frequent and late, and two sites do better with a shorter step.
-_DAMPED_RATE = 0.8
-_MAX_DAMPED_PERIOD = 4
 
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
@@ -231,8 +229,6 @@ def with_outer_settings(choice: Choice, sites: int, steps: int, optimizer: str, 
     if choice.delay <= 2 or is_timely:
         longest = min(sites**_RATE_EXPONENT, _MAX_RATES.get(optimizer, 1))
         rate += (longest - 1) * (1 - momentum / PUBLISHED_MOMENTUM) ** 2
-    if optimizer in ("adam", "adamw") and sites > 1 and choice.every <= _MAX_DAMPED_PERIOD:
-        rate *= min(1, _DAMPED_RATE * (sites / 2) ** _RATE_EXPONENT)
     return choice._replace(
         outer_learning_rate=given.get("outer_learning_rate", round(rate, 2)), outer_momentum=momentum
     )

@@ -33,6 +33,7 @@ from anabranch.utils.status import announce
 
 _ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
 _HANDLING_SECONDS = 0.005  # in which the threads at both ends pass on a message of any size
+_PACKET_BYTES = 1500  # A smaller message arrives no sooner, so its time says little about the bandwidth.
 _FIRST_SAMPLES = 3
 _RECENT_SAMPLES = 5
 _RECENT_SECONDS = 2.0  # A shorter disturbance changes nothing.
@@ -67,6 +68,7 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
     crossings = 1 + (len(arrivals) > 2) + (not is_relayed)
     sending = max(total - vote - crossings * (one_way + _HANDLING_SECONDS), total / 20)
+    sending *= min(1, sent / _PACKET_BYTES)
     return Sample(step_seconds, max(0.0, total - sending), sent / sending)
 
 
@@ -211,7 +213,8 @@ class Tuner(Chooser):
         conditions = self._review.conditions
         if self._said != self.choice:
             self._said = self.choice
-            link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if conditions.sites > 1 else ""
+            is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
+            link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
             announce(
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
                 f"auto has chosen --strategy {self.choice.flags}"
