@@ -32,6 +32,6 @@ def test_light_installation_works_with_the_oldest_torch():
 
 def test_gate_has_a_stage_for_every_check():
     assert CHECKS
-    assert sorted(re.findall(r'^stage ".*" \.ci/check (\w+)', SCRIPT.with_name("run").read_text(), re.M)) == sorted(
+    assert sorted(re.findall(r'^ *stage ".*" \.ci/check (\w+)', SCRIPT.with_name("run").read_text(), re.M)) == sorted(
         CHECKS
     )

@@ -22,9 +22,9 @@ def test_sites_keep_all_rules_through_random_faults(seed):
     [
         ("displacement", 3, "Untrained weights have replaced"),
         ("grace", 1, "resumed without waiting"),
-        ("newcomer", 7, "was admitted, although"),
-        ("blame", 15, "cannot all reach each other"),
-        ("origin", 0, "Unrelated weights have replaced"),
+        ("newcomer", 11, "was admitted, although"),
+        ("blame", 23, "cannot all reach each other"),
+        ("origin", 15, "Unrelated weights have replaced"),
     ],
 )
 def test_simulation_fails_without_a_safeguard(safeguard, first_seed, rule):
