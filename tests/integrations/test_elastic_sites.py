@@ -652,7 +652,7 @@ def test_slow_trainer_logs_and_saves_although_it_skips_those_steps(coordinator, 
     assert {entry["loss"] for entry in trainer.state.log_history if "loss" in entry} == {3}
 
 
-def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, make_coordinator, tmp_path):
+def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, make_coordinator, tmp_path, monkeypatch):
     transformers = pytest.importorskip("transformers")
     from anabranch.integrations.transformers import SpreadCallback
 
@@ -688,6 +688,7 @@ def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, make_coordin
     assert rates == pytest.approx({step: 0.02 * (1 - step / 20) for step in range(12, 20)})
     assert torch.equal(flatten(model), first.result(scale_timeout(100)).weights)
 
+    monkeypatch.setattr(admission, "GRACE_TIMEOUTS", 0.1)  # The other site never returns.
     second = make_coordinator()
     model.seen, callbacks[0] = [], SpreadCallback("diloco", every=4, store=second.address, **second.invite("trainer"))
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train(
