@@ -13,7 +13,6 @@ first. A job that a checkpoint has brought to its coordinator gives way only to 
 
 from typing import Literal, NamedTuple
 
-from anabranch.errors import flag
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import Job, Origin, Position
 from anabranch.sites.log.rollbacks import compare_histories, get_last_rollback
@@ -81,7 +80,7 @@ def describe_unrelated(site: Weights, job: Weights) -> str:
         )
     return (
         f"its trained weights would be lost. {comparison}. To train them, start a new job at another coordinator. To "
-        f"take the job's, use the job's model without {flag('init_from')}"
+        "take the job's, use the job's model and load no other weights into it"
     )
 
 
