@@ -1,5 +1,6 @@
 """`--backup`, and the commands that read from its address."""
 
+import math
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ from time_limits import scale_timeout
 import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import Interrupted
+from anabranch.training import journal
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.bucket import Bucket
 
@@ -39,7 +41,9 @@ def hash_weights(path):
 
 
 @pytest.mark.parametrize(("model", "workers"), [("mlp", 1), ("mlp", 16), ("dbn:64-16", 3)])
-def test_same_call_resumes_exactly_on_an_empty_disk(model, workers):
+def test_same_call_resumes_exactly_on_an_empty_disk(model, workers, monkeypatch):
+    monkeypatch.setattr(journal, "MIN_INTERRUPT_SECONDS", math.inf)  # A busy machine would stop within the epoch.
+
     def fit(**options):
         return anabranch.fit(model, "digits", epochs=3, workers=workers, progress=False, **options)
 
