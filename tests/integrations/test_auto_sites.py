@@ -115,6 +115,26 @@ def test_loop_without_a_strategy_gets_auto_and_resumes_with_its_choice(coordinat
     assert torch.equal(resumed.weights, whole.weights)
 
 
+@pytest.mark.parametrize(
+    ("batches", "shares"), [((None, None), "batches: 50% at 0, 50% at 1"), ((6, 2), "examples: 75% at 0, 25% at 1")]
+)
+def test_loop_with_a_length_ends_with_the_shares_and_the_gain(coordinator, capsys, batches, shares):
+    def run(site):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        options = {"site": str(site), "min_sites": 2, "examples_per_step": batches[site]}
+        options |= coordinator.invite(str(site))
+        with anabranch.spread(model, optimizer, "auto", every=1, steps=16, join=coordinator.address, **options):
+            for step in range(16):
+                take_step(model, optimizer, site, step)
+
+    for site in [start(run, 0), start(run, 1)]:
+        site.result(scale_timeout(100))
+    printed = " ".join(capsys.readouterr().err.split())
+    assert printed.count(f"Shares of the {shares}.") == 2
+    assert printed.count("per second as the fastest one computes") == 2
+
+
 def test_sites_without_a_strategy_learn_and_store_their_choice(coordinator, tmp_path):
     def fit(site):
         options = {"join": coordinator.address, "site": site, "min_sites": 2, **coordinator.invite_by_file(site)}

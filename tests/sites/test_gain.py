@@ -24,3 +24,10 @@ def test_gain_counts_the_waits_in_rounds_but_not_a_stop(round_seconds, gain):
 
 def test_few_rounds_give_no_gain():
     assert describe_balance(make_log(0.4, rounds=4), "tokens") == "Shares of the tokens: 67% at a, 33% at b."
+
+
+def test_batches_are_counted_if_one_size_is_unknown():
+    log = [entry | {"work": {"a": [1, 10, 0.1], "b": [1, 0, 0.1]}} for entry in make_log(0.5)]
+    text = describe_balance(log, "tokens")
+    assert text.startswith("Shares of the batches: 50% at a, 50% at b.")
+    assert "1.60 times as many batches" in text

@@ -294,6 +294,7 @@ class Spread:
             check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
             if "_manager" in vars(self):
                 self._manager.save_last()
+                self._manager.report_balance()
         if is_first_of_several and (warning := capabilities_of(self.strategy).exchange.describe_short_run(self.steps)):
             with using_python_option_names():
                 notice(warning)

@@ -211,6 +211,19 @@ class ManagedLoop:
         if 0 < self._setup.events.total_steps <= self._steps:
             self._state.end()
 
+    def report_balance(self) -> None:
+        """Print each site's share of a finished job that has a length, and the gain in throughput."""
+        sites = self._setup.elastic_group
+        if not (sites and self._setup.events.total_steps and self.workers.process == 0):
+            return
+        membership = sites.membership
+        if membership.settings.initial_sites and membership.name != membership.members[0]:
+            return  # The sites of one launcher share a terminal.
+        from anabranch.sites import describe_balance  # A loop without sites loads none of that package.
+
+        if text := describe_balance(membership.log, "examples"):
+            announce(text)
+
     # The checkpoints.
 
     def save_last(self) -> None:

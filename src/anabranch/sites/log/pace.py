@@ -103,7 +103,10 @@ def suggest_batches(efforts: Mapping[str, Effort]) -> dict[str, int]:
 
 
 def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
-    """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none."""
+    """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none.
+
+    If the batch size of a site is not known, they count batches instead.
+    """
     efforts = dict[str, Effort]()
     for entry in membership:
         work = {name: entry["work"][name] for name in entry["contributors"]} if "work" in entry else {}
@@ -111,9 +114,12 @@ def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
         efforts = add_round(efforts, arrivals)
     if len(shares := compute_shares(efforts)) < 2:
         return ""
+    has_batches = all(effort.batch for effort in efforts.values())
+    if not has_batches:
+        unit = "batches"
     listed = ", ".join(f"{share:.0%} at {name}" for name, share in sorted(shares.items()))
     sentences = [f"Shares of the {unit}: {listed}.", describe_batches(suggest_batches(efforts))]
-    if gain := measure_gain(membership):
+    if gain := measure_gain(membership, has_batches=has_batches):
         verdict = "That is an upper bound: the loss gains less from a larger batch, and in a short run perhaps nothing"
         if gain <= 1:
             verdict = "That site alone would probably finish sooner"
@@ -124,14 +130,17 @@ def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
     return " ".join(filter(None, sentences))
 
 
-def measure_gain(membership: Sequence[Mapping[str, Any]]) -> float | None:
+def measure_gain(membership: Sequence[Mapping[str, Any]], *, has_batches: bool = True) -> float | None:
     """Return the throughput of all sites over that of the fastest without waits, or None if the log cannot tell.
 
     It is the median over stretches of rounds, so that a stop or the wait for the first sites does not count.
+    Without `has_batches`, all batches count as equal.
     """
     intervals = list[tuple[float, float]]()  # the seconds that the fastest site would need, and those that passed
     for before, entry in pairwise(membership):
         work = [entry["work"][name] for name in entry["contributors"]] if "work" in entry else []
+        if not has_batches:
+            work = [(share, 1, seconds) for share, _, seconds in work]
         if len(work) > 1 and entry["parent"] == before.get("id") and all(x[1] > 0 and x[2] > 0 for x in work):
             examples = (entry["step"] - before["step"]) * sum(share * batch for share, batch, _ in work)
             best_rate = max(batch / seconds for _, batch, seconds in work)
