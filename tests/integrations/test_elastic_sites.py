@@ -396,7 +396,9 @@ def get_job(replica):
 def test_slow_site_contributes_its_steps_by_their_examples_and_continues_at_the_step_of_the_job(strategy, coordinator):
     seen = []
     lag = at_step(1, lambda replica: wait_until(lambda: get_job(replica).due_step))
-    hooks = [None, join_hooks(lag, lambda replica: seen.append(replica.steps))]
+    # A call that came during the slow site's first step would make it skip the second too.
+    await_second_step = at_step(3, lambda _: wait_until(lambda: 1 in seen))
+    hooks = [await_second_step, join_hooks(lambda replica: seen.append(replica.steps), lag)]
     options = {"steps": 4, "compress": "none"}
     sites = [
         start(train, coordinator, n, strategy, model=make_model(), before_step=hooks[n], **options, **more)
