@@ -46,6 +46,12 @@ def test_row_of_auto_has_the_choice_and_the_step_of_the_rule():
     assert "--every 12 " in make_plan(strategies="auto --every 12").rows[0].strategy
 
 
+def test_slow_site_gets_no_wasteful_microbatch_to_fill_its_step():
+    row = make_plan(sites="1xrtx4090,1xrtx3060", upload="10Mbit/s", global_batch=257)["auto"]
+    # A batch of 37 at the slow site would take as long as the other's, but only in 37 passes.
+    assert [read_option(row.commands[2], name) for name in ("--batch-size", "--accumulate")] == ["8", "5"]
+
+
 def test_larger_batch_gains_less_and_a_job_without_a_law_gets_a_bound():
     assert predict_batch_factors(0, compute_critical_batch(1e10), 1e10)[1] == pytest.approx(1.2)
     small, large = (make_plan(global_batch=batch, upload="1Gbit/s") for batch in (256, 4096))

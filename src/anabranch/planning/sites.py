@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from anabranch.errors import UsageError, flag
 from anabranch.planning.layout_search import choose_train_layout
 from anabranch.planning.topology import Topology, replace_gpu
-from anabranch.planning.workers import Share, find_layout
+from anabranch.planning.workers import Share, find_layout, find_slowest
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.simulation.cluster.toml import ENDING, list_builtin_clusters
 from anabranch.simulation.profiles import ModelProfile
@@ -181,21 +181,27 @@ class UnequalSites:
 
 
 def _combine(choices: Sequence[Sequence[Share]]) -> dict[int, tuple[Share, ...]]:
-    """Return a fast combination of one of each site's `choices`, for every global batch that they can add up to."""
-    best: dict[int, tuple[float, tuple[Share, ...]]] = {0: (0.0, ())}
+    """Return the fastest combination of one of each site's `choices`, for every global batch that they add up to."""
+    best: dict[int, tuple[tuple[float, float], tuple[Share, ...]]] = {0: ((0.0, 0.0), ())}
     for options in choices:
         earlier, best = best, {}
         for (before, (_, shares)), share in product(earlier.items(), options):
             total = before + share.batch
-            rate = _rate_shares((*shares, share), total)
-            if total not in best or rate > best[total][0]:
-                best[total] = rate, (*shares, share)
+            combined = (*shares, share)
+            # Equal steps only break a tie, because a wasteful microbatch would make them equal too.
+            score = (-find_slowest(combined).step.seconds * _get_penalty(combined), _rate_shares(combined, total))
+            if total not in best or score > best[total][0]:
+                best[total] = score, combined
     return {total: shares for total, (_, shares) in best.items()}
 
 
 def _rate_shares(shares: Sequence[Share], wanted: int) -> float:
     rate = _rate_step(sum(share.batch for share in shares), [share.step.seconds for share in shares], wanted)
-    return rate if all(share.step.layout.autocast for share in shares) else rate / _OWN_LOOP_PENALTY
+    return rate / _get_penalty(shares)
+
+
+def _get_penalty(shares: Sequence[Share]) -> float:
+    return 1 if all(share.step.layout.autocast for share in shares) else _OWN_LOOP_PENALTY
 
 
 def _rate_step(examples: int, times: Sequence[float], wanted: int) -> float:
