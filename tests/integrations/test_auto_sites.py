@@ -74,6 +74,32 @@ def test_update_leaves_before_the_other_site_has_arrived(coordinator, monkeypatc
     assert sent.count("0") == 4
 
 
+def test_rate_on_the_link_counts_until_the_other_site_has_the_update(coordinator, monkeypatch):
+    transit_seconds = 0.2
+    run = exchange.Exchanger.run
+
+    def receive_late(self, *arguments):
+        ballot = run(self, *arguments)
+        if self._site.startswith("1"):
+            wait_until(lambda: self._client.job.votes)
+            time.sleep(transit_seconds)
+        return ballot
+
+    monkeypatch.setattr(exchange.Exchanger, "run", receive_late)
+    readings = {}
+
+    def read(replica):
+        status = replica._elastic_group.membership.protocol.client.status
+        readings[replica.steps] = (replica.link_usage, status.link_bytes_per_second)
+
+    strategy = "streaming-diloco --carry --fragments 1 --delay 0"
+    sender = start(train, coordinator, 0, strategy, steps=6, before_step=read)
+    finish(sender, start(train, coordinator, 1, strategy, steps=6))
+    usage, shown_rate = readings[5]
+    assert usage.seconds >= transit_seconds
+    assert 0 < shown_rate <= usage.sent / transit_seconds
+
+
 def test_wrongly_assumed_weight_changes_nothing(coordinator, monkeypatch):
     right, _ = train_two(coordinator, "streaming-diloco --carry")
     assume = exchange.Exchanger._assume_weight

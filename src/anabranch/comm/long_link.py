@@ -91,6 +91,11 @@ class LinkMeter:
         with self._lock:
             self._seconds, self._since = since.seconds, time.perf_counter()
 
+    def add_seconds(self, seconds: float) -> None:
+        """Count time in which bytes were still on their way, although their transfers had ended."""
+        with self._lock:
+            self._seconds += seconds
+
     def begin(self, sent: int = 0) -> None:
         """Count the start of a transfer that sends `sent` bytes."""
         with self._lock:

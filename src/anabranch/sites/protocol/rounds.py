@@ -222,6 +222,9 @@ class RoundProtocol:
 
         trace(self.client.process, "takes the mean of the committed round %d", job.position.round)
         self.exchanger.note_commit(job, ballot)
+        if job.last and len(job.last.weights) > 1:
+            # A send ends in the socket's buffer. Only the commit shows that the others have the update.
+            self.links.meter.add_seconds(self._system.now() - ballot.ended)
         self.admission.hold(job)
         self.admission.withdraw()
         self.transfer.forward_round(job, make_mean)
