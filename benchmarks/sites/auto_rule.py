@@ -1,10 +1,11 @@
 """Compare the choice of `auto` with other settings, in simulation.
 
-    python benchmarks/sites/auto_rule.py --out FOLDER    # ten minutes; continues if it is stopped
+    python benchmarks/sites/auto_rule.py --out FOLDER    # a quarter of an hour; continues if it is stopped
 
 Two workers really train with each setting. Their time is computed from the link, which has the bits per weight and step
 of `time_to_loss.py`, and one site's time to the same test loss is interpolated between runs of several lengths. The
-rivals are each codec at each delay with the shortest period that hides the link, and other outer settings.
+rivals are each codec at each delay with the shortest period that hides the link, and other outer settings. If a step is
+shorter than the round trip, long periods compete too.
 """
 
 import argparse
@@ -36,12 +37,13 @@ from harness.results import Results, interpolate_cost
 
 
 class Case(NamedTuple):
-    """A transformer with Muon, or a CNN on MNIST with SGD, whose test error takes the place of the loss."""
+    """A transformer with Muon or AdamW, or a CNN on MNIST with SGD, whose test error takes the place of the loss."""
 
     optimizer: str
     rate: float
     steps: int
     mbit: float
+    step_seconds: float = REFERENCE_STEP_SECONDS
 
 
 CASES = {
@@ -50,6 +52,8 @@ CASES = {
     "tenfold": Case("muon", 0.01, 240, 200),
     "long": Case("muon", 0.007, 1200, 20),
     "cnn": Case("sgd", 0.05, 400, 20),
+    "adamw": Case("adamw", 0.002, 800, 20),
+    "short-steps": Case("adamw", 0.002, 800, 100, step_seconds=0.03),
 }
 _LENGTHS = (0.7, 1, 1.5, 2.5)
 
@@ -61,7 +65,7 @@ def make_cnn() -> torch.nn.Module:
 
 
 def train(optimizer: str, rate: float, steps: int, strategy: str, workers: int, seed: int) -> float:
-    if optimizer == "muon":
+    if optimizer != "sgd":
         run = Run(SMALL_MODEL, 8, "", strategy, workers, optimizer, rate, steps, seed, momentum=0.8)
         return train_with_fit(run, workers=workers)[0]
     options = {"learning_rate": rate, "momentum": 0.9, "clip_norm": 1, "schedule": "wsd", "batch_size": 8}
@@ -72,7 +76,10 @@ def train(optimizer: str, rate: float, steps: int, strategy: str, workers: int, 
 
 def iter_rivals(conditions: Conditions, chosen: Choice) -> Iterator[Choice]:
     schedules = [Choice(1, 1, 0, "fp4")]
-    for codec, delay in (("fp4", 1), ("fp4", 2), ("1bit", 1)):
+    least_delay = next(x for x in range(1, 1000) if not predict_wait(conditions, Choice(999 * x, 999, x, "fp4")))
+    if least_delay > 1:
+        schedules += [Choice(every, 1, delay, "fp4") for every in (16, 48) for delay in (0, least_delay)]
+    for codec, delay in (("fp4", least_delay), ("fp4", least_delay + 1), ("1bit", least_delay)):
         candidates = (Choice(count * delay, count, delay, codec) for count in range(1, 1000))
         schedules.append(next(each for each in candidates if not predict_wait(conditions, each)))
     for schedule in schedules:
@@ -88,7 +95,7 @@ def compare(case: Case, results: Results, seeds: int) -> str:
         return statistics.median(results.get(str(run), str(run), partial(train, *run)) for run in runs)
 
     # Only the bits per weight matter, so the conditions are those of the larger model.
-    conditions = Link(None, case.mbit, 50).describe(10**6, 2, REFERENCE_STEP_SECONDS, case.steps, case.optimizer)
+    conditions = Link(None, case.mbit, 50).describe(10**6, 2, case.step_seconds, case.steps, case.optimizer)
     alone = [(factor, score(round(factor * case.steps), "allreduce", 1)) for factor in _LENGTHS]
 
     def measure(choice: Choice) -> float:

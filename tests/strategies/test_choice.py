@@ -7,7 +7,15 @@ import pytest
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Arrival
 from anabranch.strategies.registry.parser import parse_strategy
-from anabranch.strategies.sync.choice import Conditions, choose, choose_probe, count_round_bytes, predict_step_seconds
+from anabranch.strategies.sync.choice import (
+    Choice,
+    Conditions,
+    choose,
+    choose_probe,
+    count_round_bytes,
+    predict_speed_up,
+    predict_step_seconds,
+)
 from anabranch.strategies.sync.tuner import Review, Sample, explain_no_gain, measure_round
 
 HOME = Conditions(10**6, 2, 0.35, 0.1, 2.5e6, 1000, "muon")
@@ -46,6 +54,38 @@ def test_outer_step_never_shortens_a_steady_update(optimizer):
     for sites, steps, every in itertools.product([2, 3, 16], [0, 200, 10**5], [1, 2, 4, 5, 30]):
         choice = choose(HOME._replace(sites=sites, steps=steps, optimizer=optimizer), {"every": every})
         assert choice.outer_learning_rate / (1 - choice.outer_momentum) >= 1
+
+
+def test_adam_gets_an_outer_momentum_only_with_long_periods():
+    def choose_outer(steps, **given):
+        return choose(HOME._replace(steps=steps, optimizer="adamw"), given)[-2:]
+
+    assert {choose_outer(4000, every=every) for every in (4, 8, 24, 48)} == {(1, 0)}
+    assert choose_outer(10**5, every=30) == (0.6, 0.9)
+    assert 0 < choose_outer(10**4, every=100)[1] < 0.9
+    assert choose_outer(4000, every=8, outer_momentum=0.5)[1] == 0.5
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "steps", "worse", "better"),
+    [
+        ("adamw", 240, (4, 1, 4, "fp4"), (4, 4, 1, "fp4")),
+        ("adamw", 800, (8, 1, 8, "fp4"), (16, 1, 4, "fp4")),
+        ("adamw", 800, (48, 1, 0, "1bit"), (48, 1, 0, "fp4")),
+        ("muon", 240, (48, 1, 1, "1bit"), (48, 1, 1, "fp4")),
+    ],
+)
+def test_rule_knows_settings_with_which_two_sites_have_lost_to_one(optimizer, steps, worse, better):
+    """The transformers of `benchmarks/sites` ended with a `worse` or `better` loss than one site after equal steps."""
+    free_link = Conditions(10**6, 2, 1e6, 0.0, 1e12, steps, optimizer)
+    assert predict_speed_up(free_link, Choice(*worse)) < 1 < predict_speed_up(free_link, Choice(*better))
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "sgd", ""])
+def test_long_delay_leaves_time_before_the_fragment_is_sent_again(optimizer):
+    for seconds, rate, steps in itertools.product([0.02, 0.03, 0.04], [2.5e6, 2.5e7], [0, 240, 1000]):
+        choice = choose(Conditions(10**6, 2, seconds, 0.11, rate, steps, optimizer))
+        assert choice.every >= 2 * choice.delay
 
 
 def test_wait_for_a_slower_site_is_not_blamed_on_the_link():

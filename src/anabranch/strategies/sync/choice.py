@@ -6,14 +6,15 @@ The rule takes the settings with the highest predicted speed-up over one site. T
   grows with the period, the delay and the coarseness of the codec, and falls with the length of the run.
 - A step takes longer by the processor time of the rounds, and by any part of a round that the delay does not hide.
 
-The constants of x are fitted to small transformers with Muon, in runs of 160 to 1,200 steps on two and four sites.
-They rank settings, and promise no speed-up: a batch that is already large gains less. `benchmarks/sites/auto_rule.py`
-compares the result with settings found by hand.
+The constants of x are fitted to small transformers in runs of 160 to 1,200 steps, with Muon on two and four sites, and
+with AdamW on two. They rank settings, and promise no speed-up: a batch that is already large gains less.
+`benchmarks/sites/auto_rule.py` compares the result with settings found by hand.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
 that horizon grows with both the number of rounds and the period, up to the published one. The rate meanwhile falls from
-1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799) for the number of sites.
+1, which is plain averaging, to the best of Charles et al. 2025 (arXiv 2503.09799) for the number of sites. With
+`carry` and Adam, short periods get plain averaging, unless the run is long enough for the published values.
 """
 
 import math
@@ -34,6 +35,8 @@ _LEAST_ROUNDS = 40
 _SHORTEST_PERIOD = 8
 _ROUNDS_WITHOUT_MOMENTUM = 20
 _HORIZON_PER_ROUND = 0.01
+_PLAIN_ADAMS = ("adam", "adamw")
+_LONGEST_PLAIN_PERIOD = 48  # the longest at which we have seen Adam do better without an outer momentum
 # The mean of several sites' updates is less noisy and shorter than each, so some optimizers gain from a longer step.
 # At a rate of 2, a direction that all sites minimize within a round would oscillate for ever. Adam stays at 1.
 # A lower rate gains a little if its own rate is high, but otherwise makes two sites learn more slowly than one.
@@ -44,9 +47,11 @@ _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192
 _CODECS = ("fp4", "1bit")
 _MIN_ROUNDS = 4
 _FITTED_STEPS = 240
+_FADING_STEPS = 8  # in which training makes up for the error of one merge
 _BATCH_ODDS = 0.05
 WASTE_OF_BATCH = _BATCH_ODDS / (1 + _BATCH_ODDS)
 """The part of x that data parallelism has too, since a larger batch learns less from each example."""
+_ADAM_BATCH_WASTE = 0.25  # In a short run, Adam gains less from a larger batch than Muon, also with allreduce.
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
 _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
@@ -194,17 +199,36 @@ def predict_step_seconds(conditions: Conditions, choice: Choice) -> float:
     return conditions.step_seconds + rounds + last / (conditions.steps or _ASSUMED_STEPS)
 
 
+def _compute_shortness(conditions: Conditions) -> float:
+    """Return 1 for a run as short as the shortest that were fitted, and less for a longer one."""
+    return _FITTED_STEPS / min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
+
+
 def predict_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
-    shortness = _FITTED_STEPS / min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
     period = choice.every
-    waste = 0.0
-    if _count_bytes_per_value(choice.compress) < 0.5:  # Much of an update then waits in the residual for a round.
+    waste = _predict_delay_waste(conditions, choice)
+    if _count_bytes_per_value(choice.compress) < 0.5:
+        # Much of an update waits in the residual for a round, and a run of few rounds never makes up for that.
         period = 2 * period + (0 if conditions.sites == 2 else 2)
-        waste = 0.01
-    for odds in (_BATCH_ODDS + 0.05 * (period * shortness) ** 0.9, 0.03 * choice.delay**1.8 * math.sqrt(shortness)):
-        waste += odds / (1 + odds)
-    return waste
+        waste += 0.01 + 7 * min(1, max(0, choice.every - _FADING_STEPS) / (conditions.steps or _ASSUMED_STEPS))
+    odds = _BATCH_ODDS + 0.05 * (period * _compute_shortness(conditions)) ** 0.9
+    return waste + odds / (1 + odds)
+
+
+def _predict_delay_waste(conditions: Conditions, choice: Choice) -> float:
+    """Return the part of the waste that is due to the delay.
+
+    During the delay, a site undoes some of its own noise, which the merge then removes a second time. That error fades
+    in a long period, and builds up if the fragment is sent again at once. With Muon, the period matters much less.
+    """
+    scale = math.sqrt(_compute_shortness(conditions))
+    odds = 0.03 * scale * choice.delay**1.8
+    build_up = 0.0
+    if choice.delay and conditions.optimizer != "muon":
+        odds *= min(1, _FADING_STEPS / choice.every)
+        build_up = 0.2 * scale * (choice.delay - 1) * (choice.delay / choice.every) ** 2
+    return odds / (1 + odds) + build_up
 
 
 def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None = None) -> float:
@@ -213,7 +237,10 @@ def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None
     `worth` is the sum of their batches over the batch of that one. Default: they are equal.
     """
     worth = worth or conditions.sites
-    fewer_steps = worth / (1 + (worth - 1) * predict_waste(conditions, choice))
+    waste = predict_waste(conditions, choice)
+    if conditions.optimizer in _PLAIN_ADAMS:  # A plan leaves this out, since it has a law for the size of the batch.
+        waste += _ADAM_BATCH_WASTE * math.sqrt(_compute_shortness(conditions))
+    fewer_steps = worth / (1 + (worth - 1) * waste)
     return fewer_steps * conditions.step_seconds / predict_step_seconds(conditions, choice)
 
 
@@ -224,6 +251,8 @@ def with_outer_settings(choice: Choice, sites: int, steps: int, optimizer: str, 
     momentum = 0.0
     if is_timely and sites > 1 and optimizer in ADAMS and "outer_learning_rate" not in given:
         momentum = choose_outer_settings(steps // choice.every, sites, choice.every)[1]
+    if optimizer in _PLAIN_ADAMS and choice.every <= _LONGEST_PLAIN_PERIOD and momentum < PUBLISHED_MOMENTUM:
+        momentum = 0.0
     momentum = given.get("outer_momentum", momentum)
     rate = _choose_outer_rate(momentum, sites)
     if choice.delay <= 2 or is_timely:
