@@ -28,8 +28,11 @@ class Results:
 
 
 def interpolate_cost(runs: Iterable[tuple[float, float]], target: float) -> float | None:
-    """Return the cost at which the loss first falls to `target`, or None if no two `runs` (cost, loss) enclose it."""
-    for (short, high), (long, low) in pairwise(sorted(runs)):
+    """Return the cost at which the loss first falls to `target`, or None if no two `runs` (cost, loss) enclose it.
+
+    The runs are in the order of their steps. On a noisy machine, that need not be the order of their times.
+    """
+    for (short, high), (long, low) in pairwise(runs):
         if high >= target >= low and high > low:
             return short * (long / short) ** ((high - target) / (high - low))
     return None

@@ -169,12 +169,12 @@ class Benchmark:
 
     def time_alone(self, baseline: Run, target: float) -> float:
         """Return the seconds in which one site reaches the loss `target`, in runs of about the length of `baseline`."""
-        runs, power = list[Timed](), 0
+        runs, power = dict[int, Timed](), 0
         for _ in range(_MAX_LENGTHS):
-            runs.append(self.time(lengthen(baseline, power)))
-            if seconds := interpolate_cost([(each.seconds, each.loss) for each in runs], target):
+            runs[power] = self.time(lengthen(baseline, power))
+            if seconds := interpolate_cost([(each.seconds, each.loss) for _, each in sorted(runs.items())], target):
                 return seconds
-            power += 1 if runs[-1].loss > target else -1
+            power += 1 if runs[power].loss > target else -1
         return math.nan
 
     def make_baseline(self, run: Run) -> Run:

@@ -1,6 +1,7 @@
 """Short runs of the benchmarks of language models. They check the reports, not the performance."""
 
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +23,11 @@ def run(name, *options):
 
 def test_fit_trains_with_generated_code():
     assert re.fullmatch(r"\[[\d.e-]+, [\d.]+\]\n", run("speed/tuned_step.py", "--only", "fit, compiled"))
+
+
+def test_time_is_interpolated_even_if_the_shorter_run_took_longer():
+    interpolate_cost = runpy.run_path(BENCHMARKS / "harness/results.py")["interpolate_cost"]
+    assert interpolate_cost([(9.0, 5.0), (4.0, 3.0)], 4.0) == pytest.approx(6.0)
 
 
 def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(tmp_path):
