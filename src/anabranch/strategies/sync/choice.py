@@ -212,7 +212,7 @@ def predict_waste(conditions: Conditions, choice: Choice) -> float:
         # Much of an update waits in the residual for a round, and a run of few rounds never makes up for that.
         period = 2 * period + (0 if conditions.sites == 2 else 2)
         waste += 0.01 + 7 * min(1, max(0, choice.every - _FADING_STEPS) / (conditions.steps or _ASSUMED_STEPS))
-    odds = _BATCH_ODDS + 0.05 * (period * _compute_shortness(conditions)) ** 0.9
+    odds = _BATCH_ODDS + 0.05 * math.pow(period * _compute_shortness(conditions), 0.9)
     return waste + odds / (1 + odds)
 
 
@@ -223,7 +223,7 @@ def _predict_delay_waste(conditions: Conditions, choice: Choice) -> float:
     in a long period, and builds up if the fragment is sent again at once. With Muon, the period matters much less.
     """
     scale = math.sqrt(_compute_shortness(conditions))
-    odds = 0.03 * scale * choice.delay**1.8
+    odds = 0.03 * scale * math.pow(choice.delay, 1.8)
     build_up = 0.0
     if choice.delay and conditions.optimizer != "muon":
         odds *= min(1, _FADING_STEPS / choice.every)
