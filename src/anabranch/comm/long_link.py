@@ -92,7 +92,7 @@ class LinkMeter:
             self._seconds, self._since = since.seconds, time.perf_counter()
 
     def add_seconds(self, seconds: float) -> None:
-        """Count time in which bytes were still on their way, although their transfers had ended."""
+        """Count time in which bytes were still in flight, although their transfers had ended."""
         with self._lock:
             self._seconds += seconds
 
