@@ -4,6 +4,8 @@ import itertools
 import json
 import threading
 import time
+import warnings
+from collections import Counter
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
+from anabranch.sites.log.pace import StepClock
 from anabranch.sites.protocol import exchange
 from anabranch.strategies.sync import carry, site_mean, tuner
 from anabranch.strategies.sync.choice import Choice
@@ -159,6 +162,22 @@ def test_loop_with_a_length_ends_with_the_shares_and_the_gain(coordinator, capsy
     printed = " ".join(capsys.readouterr().err.split())
     assert printed.count(f"Shares of the {shares}.") == 2
     assert printed.count("per second as the fastest one computes") == 2
+
+
+@pytest.mark.parametrize(("slow_rounds", "notices"), [(range(18, 22), 0), (range(30), 2)], ids=["brief", "lasting"])
+def test_only_a_lasting_slowdown_gets_the_warning(coordinator, monkeypatch, recwarn, slow_rounds, notices):
+    rounds = Counter()
+
+    def report_times(clock, *_):
+        rounds[id(clock)] += 1
+        is_slow = id(clock) == min(rounds) and rounds[id(clock)] in slow_rounds
+        return 1.0, 500.0 if is_slow else 100.0
+
+    monkeypatch.setattr(StepClock, "end_round", report_times)
+    warnings.simplefilter("always")
+    train_two(coordinator, "auto", every=1, steps=26)
+    given = [each for each in recwarn if "alone would probably finish sooner" in str(each.message)]
+    assert [each.filename for each in given] == ["<anabranch>"] * notices
 
 
 def test_sites_without_a_strategy_learn_and_store_their_choice(coordinator, tmp_path):

@@ -7,12 +7,14 @@ import warnings
 from collections.abc import Iterator
 from contextvars import ContextVar
 from pathlib import Path
+from typing import Any
 
 from anabranch.errors import spell_options
 from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
 _reported: ContextVar[set[str] | None] = ContextVar("reported", default=None)
+_shown: dict[Any, Any] = {}  # the registry by which `warnings` omits repetitions
 _NAME_OR_DETAIL = re.compile(r"((?<!\w)'[^']*'|(?:[Cc]olumn|feature) \d+)|such as.*|-?\d[\d,.e+-]*|s\b")
 
 
@@ -55,4 +57,8 @@ def notice(message: str) -> None:
     while frame.f_back is not None and frame.f_code.co_filename.startswith((_PACKAGE_DIR, contextlib.__file__)):
         level, frame = level + 1, frame.f_back
     with exclusive(contextlib.nullcontext()):  # another thread may be ignoring or recording warnings
-        warnings.warn(spell_options(message), Notice, stacklevel=level)
+        if frame.f_code.co_filename.startswith(_PACKAGE_DIR):
+            # A greenlet's stack has no user code, and a line of ours would look like the end of a traceback.
+            warnings.warn_explicit(spell_options(message), Notice, "<anabranch>", 0, __name__, _shown)
+        else:
+            warnings.warn(spell_options(message), Notice, stacklevel=level)

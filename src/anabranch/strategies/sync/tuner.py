@@ -41,6 +41,7 @@ _REVIEW_SAMPLES = 16
 _MAX_SAMPLES = 512
 _URGENT_GAIN = 1.12
 _LEAST_GAIN = 1.03
+_JUDGED_ROUNDS = 100  # A warning that the sites gain nothing must hold for most of these.
 _UNEQUAL_PACE = 0.75
 _SMALLER = 0.8
 _TEXT_BYTES = 256
@@ -158,6 +159,7 @@ class Tuner(Chooser):
         self._members = set[str]()
         self._previous: Choice | None = None  # of the round whose times the next commit has
         self._said: Choice | None = None
+        self._lacked_gain = deque[bool](maxlen=_JUDGED_ROUNDS)
         self._has_warned = False
 
     def end_round(self) -> None:
@@ -179,6 +181,7 @@ class Tuner(Chooser):
         members = set(commit.arrivals)
         if members != self._members:
             self._members = members
+            self._lacked_gain.clear()
             sizes = [get_size(member) for member in members]
             self._review.restart(len(members), min(sizes), sum(sizes))
             return None
@@ -219,7 +222,15 @@ class Tuner(Chooser):
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
                 f"auto has chosen --strategy {self.choice.flags}"
             )
-        if not self._has_warned and (warning := explain_no_gain(conditions, self.choice, commit.arrivals)):
+        if not self._has_warned:
+            self._warn_of_no_gain(commit)
+
+    def _warn_of_no_gain(self, commit: Commit) -> None:
+        warning = explain_no_gain(self._review.conditions, self.choice, commit.arrivals)
+        self._lacked_gain.append(bool(warning))
+        # Every long job has some slow rounds, as when another program starts.
+        is_lasting = 2 * sum(self._lacked_gain) > max(len(self._lacked_gain), _RECENT_SAMPLES)
+        if warning and is_lasting:
             self._has_warned = True
             notice(warning)
 
@@ -236,7 +247,7 @@ def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[st
     speed_up = predict_speed_up(conditions, choice, sum(batches.values()) / batches[fastest])
     if speed_up * pace > 1:
         return ""
-    verdict = f"A second site cannot help with these settings: {get_name(fastest)} alone would probably finish sooner."
+    verdict = f"With these settings, site {get_name(fastest)} alone would probably finish sooner."
     if speed_up > 1 and pace < _UNEQUAL_PACE:
         return (
             f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch, "
