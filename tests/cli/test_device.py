@@ -9,6 +9,7 @@ import tomli_w
 from cli_helpers import error_message_of, interrupting_training, resume, summary, train, write_images
 from devices import GPU
 
+from anabranch.cli.main import main
 from anabranch.utils import gpus
 
 Captured = pytest.CaptureFixture[str]
@@ -87,3 +88,14 @@ def test_gpu_test_error_is_close_to_cpu_test_error(tmp_path: Path, data: str, de
     for name, run_device in (("cpu", "cpu"), ("gpu", device)):
         assert train(data, tmp_path / name, *KINDS[kind], "--epochs", "20", "--device", run_device) == 0
     assert summary(tmp_path / "gpu")["test_error"] <= summary(tmp_path / "cpu")["test_error"] + 0.25
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_gpu")
+def test_transformer_reports_its_device_once(tmp_path: Path, capsys: Captured) -> None:
+    book = tmp_path / "book.txt"
+    book.write_text("A river may split and join again. " * 40)
+    model = "transformer:layers=1,hidden=64,vocabulary=256,sequence_length=8"
+    options = ["--model", model, "--max-steps", "1", "--device", "auto", "--out", str(tmp_path / "run")]
+    assert main(["train", str(book), *options]) == 0
+    assert capsys.readouterr().out.count("device auto: using the CPU") == 1

@@ -91,7 +91,9 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         cores: Number of cores available to this process.
         user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
-    if config.model.description.shape and not is_building_on_meta() and resolve_device(config).training.device == "cpu":
+    check_minimums(config)
+    config = resolve_device(config)
+    if config.model.description.shape and not is_building_on_meta() and config.training.device == "cpu":
         copies = 4 if config.training.optimizer in ADAMS else 2  # weights, gradients, and any moments
         check_model_fits(config.model.description, config.layout.span, copies * max(1, count_local_ranks()))
     choose_settings = partial(_resolve, config, dataset, cores, user_objects)
@@ -103,8 +105,6 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
 
 
 def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObjects) -> ResolvedRun:
-    check_minimums(config)
-    config = resolve_device(config)
     if config.data.tokenizer and not config.model.description.is_language_model:
         raise UsageError(f"{flag('tokenizer')} applies only to a named language model, such as 125M. Remove it.")
     if config.model.description.is_language_model:
