@@ -15,8 +15,7 @@ from pathlib import Path
 import psutil
 import torch
 
-from anabranch.utils.backups import SavedState, Uploader
-from anabranch.utils.bucket import Bucket
+from anabranch.backup import Bucket, SavedState, Uploader
 
 
 def train_while(condition):

@@ -145,6 +145,8 @@ ALIASES = {
     "training.placed": "anabranch.training.inputs.placed",
     "training.site": "anabranch.training.site_run",
     "training.text_data": "anabranch.training.inputs.text_data",
+    "utils.backups": "anabranch.backup",
+    "utils.bucket": "anabranch.backup.bucket",
 }
 """Each former module path, relative to `anabranch`, and the module that now has its names."""
 

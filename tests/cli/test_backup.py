@@ -16,11 +16,11 @@ from site_threads import RelayCoordinator, wait_until
 from time_limits import scale_timeout
 
 import anabranch
+from anabranch.backup import Bucket
 from anabranch.cli.main import main
 from anabranch.errors import Interrupted
 from anabranch.training import journal
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.bucket import Bucket
 
 pytestmark = pytest.mark.slow
 TRAIN = "train --model mlp:64-16-10 --max-steps 30 --threads 1"

@@ -1,8 +1,8 @@
 """The execution of a `fit` call: joining the backend, training, handling Ctrl-C and sharing the result."""
 
 import json
-from collections.abc import Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from numbers import Integral
@@ -41,7 +41,7 @@ from anabranch.simulation.stage import (
 )
 from anabranch.simulation.sweep import describe_unused_network
 from anabranch.training.backend import make_backend
-from anabranch.training.backup import backing_up, restore_run
+from anabranch.training.backup import backing_up, locate_backups, restoring_run
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint.manager import load_virtual_times
@@ -52,7 +52,7 @@ from anabranch.training.inputs.data import check_table_encoding
 from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.inspection.model_checks import check_not_sharded
 from anabranch.training.joining.joiner import Joiner
-from anabranch.training.resume import keep_later_changes
+from anabranch.training.resume import describe_finished, keep_later_changes
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.training.setup import set_up
@@ -70,7 +70,7 @@ from anabranch.utils.launch_info import (
     may_be_restarted,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.status import logger, printing_status
+from anabranch.utils.status import log_wrapped, logger, printing_status
 
 
 def execute_fit(
@@ -85,8 +85,20 @@ def execute_fit(
 ) -> Fit:
     """Train the model and return the `Fit`. In a multi-process run every rank calls this and gets the same result."""
     _check_tasks_per_node(tasks_per_node, cluster)
-    if config.run.backup is not None:
-        _restore(config, resume)
+    with _restoring(config, resume) as restored:
+        return _start(restored, inputs, cluster, callbacks, tasks_per_node, resume=resume, progress=progress)
+
+
+def _start(
+    config: Config,
+    inputs: FitInputs,
+    cluster: Cluster | None,
+    callbacks: Sequence[Callback],
+    tasks_per_node: int | None,
+    *,
+    resume: bool | str,
+    progress: bool,
+) -> Fit:
     config, step = _find_resumed_step(config, resume)
     if config.run.keep_every and config.run.out is None:
         raise UsageError("keep_every needs a directory for the checkpoints. Pass out too.")
@@ -129,11 +141,19 @@ def execute_fit(
                 )
 
 
-def _restore(config: Config, resume: object) -> None:
+@contextmanager
+def _restoring(config: Config, resume: object) -> Iterator[Config]:
+    """Fill the run's directory from its backup if it needs that, and yield `config` with that backup's address."""
+    if config.run.backup is None:
+        yield config
+        return
     path, step = split_run_step(resume) if isinstance(resume, str | Path) else (None, None)
     if (out := config.run.out or path) is None:
         raise UsageError("backup needs a directory for the checkpoints. Pass out too.")
-    restore_run(config, RunDirectory(Path(out)), step)
+    folder = RunDirectory(Path(out))
+    config = config.with_options(backup=locate_backups(config, folder))
+    with restoring_run(config, folder, step):
+        yield config
 
 
 def _find_resumed_step(config: Config, resume: object) -> tuple[Config, int | None]:
@@ -233,6 +253,8 @@ def _set_up_and_train(
             config = config.with_options(tokenizer=resumed.find_tokenizer(config.data.tokenizer))
         with closing(joiner):
             run, folder = set_up(config, comm, joiner, open_folder, step=step)
+            if folder and folder.summary.exists() and not (comm and comm.rank):
+                log_wrapped(describe_finished(folder))
             with backing_up(run, folder, comm) as watched:
                 return _train(watched, folder, display, comm, get_stage(run), inputs, callbacks)
 

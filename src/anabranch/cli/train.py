@@ -1,8 +1,8 @@
 """`anabranch train`: train one model in a single process, on simulated workers, on MPI or on torch.distributed."""
 
 import shlex
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ from anabranch.experiments.output import write_html_report
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
 from anabranch.strategies.registry.catalogue import find
-from anabranch.training.backup import choose_run_path, restore_run
+from anabranch.training.backup import choose_run_path, locate_backups, restoring_run
 from anabranch.training.config.arguments import TrainArguments, as_config, list_named_options, parse
 from anabranch.training.launch import (
     check_restarts,
@@ -50,9 +50,13 @@ and that over --preset. Afterwards, run `anabranch evaluate RUN` or `anabranch p
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
-    if options.run.backup is not None:
-        arguments = _restore(arguments, options)
-        options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+    if options.run.backup is None:
+        return _train(arguments, options)
+    with _restoring(arguments, options) as completed:
+        return _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
+
+
+def _train(arguments: Sequence[str], options: TrainArguments) -> int:
     folder_to_resume = find_run_to_resume(options)
     if folder_to_resume and RunDirectory(Path(folder_to_resume)).is_unadmitted_site():
         # It may have been refused for its options, or the job may since have been defined by another site.
@@ -118,16 +122,26 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _restore(arguments: Sequence[str], options: TrainArguments) -> list[str]:
-    """Download the run's backup if it needs that, and return the `arguments` with which it starts or resumes."""
+@contextmanager
+def _restoring(arguments: Sequence[str], options: TrainArguments) -> Iterator[list[str]]:
+    """Download the run's backup if it needs that, and yield the `arguments` with which it starts or resumes."""
     config = as_config(options)
+    added = list[str]()
     if options.resume is not None:
         path, step = split_run_step(options.resume)
-        restore_run(config, RunDirectory(path), step)
-        return list(arguments)
-    path = Path(config.run.out or choose_run_path(config))
-    restore_run(config, RunDirectory(path), overwrite=options.overwrite and not is_restarted())
-    return [*arguments, f"--out={path}", *([] if options.overwrite or options.auto_resume else ["--auto-resume"])]
+    else:
+        path = Path(config.run.out or choose_run_path(config))
+        step = None
+        added.append(f"--out={path}")
+        if not (options.overwrite or options.auto_resume):
+            added.append("--auto-resume")
+    folder = RunDirectory(path)
+    if (url := locate_backups(config, folder)) != config.run.backup:
+        config = config.with_options(backup=url)
+        added.append(f"--backup={url}")
+    overwrite = options.overwrite and options.resume is None and not is_restarted()
+    with restoring_run(config, folder, step, overwrite=overwrite, is_joining=options.wait_for_job):
+        yield [*arguments, *added]
 
 
 def _print_results(folder: RunDirectory, summary: dict[str, Any], *, verbose: bool) -> None:

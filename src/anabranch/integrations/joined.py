@@ -46,11 +46,17 @@ class JoinedTrainer:
     def make_plan(self, processor: object = None) -> LoopPlan:
         """Return what `spread` needs to know of a trainer with that tokenizer or `processor`."""
         plan = LoopPlan(self.steps, self.epoch_steps, is_offer=True, properties=_describe_tokenizer(processor))
-        return replace(plan, earlier_options=self._header.get("options") or {})
+        return replace(
+            plan,
+            earlier_options=self._header.get("options") or {},
+            earlier_sites=self._stored.get("sites", {}),
+            is_new=not self._header,
+        )
 
     def describe(self) -> dict[str, Any]:
         """Return the entry "job" of a checkpoint's header."""
-        return {"own": list(self.own), "length": [self.steps, self.epoch_steps], "reorders": self._reorders}
+        length = {"own": list(self.own), "length": [self.steps, self.epoch_steps]}
+        return length | {"reorders": self._reorders, "sites": self._manager.describe_sites()}
 
     def enter(self, replica: Spread) -> None:
         """Agree on the length, now that `replica` has the state with which it will train. Collective."""

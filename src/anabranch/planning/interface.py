@@ -7,6 +7,7 @@ from os import PathLike, fspath
 from os.path import exists, expanduser
 from typing import Any
 
+from anabranch.backup import check_address
 from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag, using_python_option_names
 from anabranch.planning import notes
@@ -35,7 +36,6 @@ from anabranch.simulation.cluster import Cluster, checks
 from anabranch.sites import Coordinator, is_relay_address, parse_relay_address
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.registry.parser import ParsedStrategy, Strategies
-from anabranch.utils.bucket import check_address
 from anabranch.utils.keywords import suggesting_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from anabranch.sites.protocol.rounds import Proposal, RoundFunction
     from anabranch.sites.protocol.transfer import Mean, Replay, State
     from anabranch.sites.settings import (
+        SiteHistory,
         SiteSettings,
         check_fixed_options,
         check_site_options,
@@ -105,6 +106,7 @@ __all__ = [
     "RoundFunction",
     "Route",
     "Scalar",
+    "SiteHistory",
     "SiteProcesses",
     "SiteSettings",
     "State",
@@ -154,7 +156,8 @@ export_lazily(
         "sites.protocol.mesh": "Mesh Route",
         "sites.protocol.rounds": "Proposal RoundFunction",
         "sites.protocol.transfer": "Mean Replay State",
-        "sites.settings": "SiteSettings check_fixed_options check_site_options explain_differences find_coordinator",
+        "sites.settings": "SiteHistory SiteSettings check_fixed_options check_site_options explain_differences "
+        "find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay find_token_address is_relay_address "
         "parse_relay_address",

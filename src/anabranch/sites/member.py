@@ -141,6 +141,7 @@ class Membership:
         waited: Seconds that training has waited for other sites.
         progress: The meter through which training shows its loss and speed to those who watch the job.
         activity: The watch that tells a stall of training from an evaluation or the like.
+        recovery: The sites that have trained this one's state, which its checkpoints should record.
     """
 
     def __init__(
@@ -158,6 +159,7 @@ class Membership:
         self._remarks = Remarks(settings.site)
         self.progress = ProgressMeter(self.protocol.client, self.protocol.links.meter)
         self.activity = self.protocol.activity
+        self.recovery = self.protocol.admission.recovery
         self._members = [self.name]
         self.has_left = False
         self.is_left_out = False
@@ -260,7 +262,8 @@ class Membership:
         held = self.protocol.admission.weights
         offered = Weights(saved, Origin(is_resumed=True))
         if compare_origins(offered, held) == "refuse":
-            raise UsageError(f"The site {self.name} cannot load this state: {describe_unrelated(offered, held)}.")
+            problem = describe_unrelated(offered, held, self.settings.history.fresh_start)
+            raise UsageError(f"The site {self.name} cannot load this state: {problem}.")
         self._is_provisional = False
         # The others may stop waiting for a newer state from this site. If it brings one, `attach_state` tells them.
         if saved.round <= self.position.round:
@@ -464,9 +467,12 @@ class Membership:
         protocol = self.protocol
         if self.has_left:
             return
-        [has_newcomer] = self.processes.broadcast(bool(protocol.transfer.choose_newcomer(is_idle=is_idle)))
+        newcomer = protocol.transfer.choose_newcomer(is_idle=is_idle)
+        has_newcomer, is_saved = self.processes.broadcast(bool(newcomer), self.recovery.is_saved)
         if not has_newcomer:
             return
+        if is_saved and (problem := self.processes.broadcast_text(protocol.admission.check_newcomer(newcomer))):
+            raise UsageError(problem)
         began = self._system.now()
         with self.activity.doing("copies its state"):
             state = export()
@@ -671,6 +677,8 @@ class Membership:
             path = self._hooks.keep(min([steps, *(each.step for each in missed)]))
             location = f" It is kept in {path}." if path else ""
             rounds = self.position.round
+            if job.position.job_id != self.position.job_id:
+                text += f" {self.recovery.advise_new_start(f'at {sender}')}"
             self._warn(
                 f"The job has continued from another state than this site's of round {rounds:,}.{location} {text}"
             )

@@ -75,6 +75,23 @@ def check_fixed_options(
 
 
 @dataclass(frozen=True)
+class SiteHistory:
+    """What tells a site's job from an earlier one. `Recovery` uses it.
+
+    Attributes:
+        data: The number of the site's training examples and then a few sums of them, or nothing if they are not known.
+        sites: The `data` of each site of its checkpoint's last round, by name.
+        is_new: Whether the site is sure to load no saved state.
+        fresh_start: A phrase that tells a user how to leave a site's saved state behind.
+    """
+
+    data: Sequence[float] = ()
+    sites: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    is_new: bool = False
+    fresh_start: str = "start in a new directory and without a saved state"
+
+
+@dataclass(frozen=True)
 class SiteSettings:
     """The settings with which one process takes part in a training job across several sites.
 
@@ -100,6 +117,7 @@ class SiteSettings:
         preparation: The preparation of the data, as in `JobDefinition`.
         may_start: Whether the site may start a job from its untrained weights.
         start_sites: Number of sites for which the job waits before its first round.
+        history: What tells its job from an earlier one.
     """
 
     coordinator: Coordinator | Relay
@@ -120,6 +138,7 @@ class SiteSettings:
     preparation: Mapping[str, Any] | None = None
     may_start: bool = True
     start_sites: int = 1
+    history: SiteHistory = field(default_factory=SiteHistory)
 
     def count_needed(self, job: Job) -> int:
         """Return the number of sites below which `job` waits now."""

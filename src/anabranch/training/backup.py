@@ -4,31 +4,38 @@ import json
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 
+from anabranch.backup import (
+    DOWNLOAD_LOCK,
+    Bucket,
+    Manifest,
+    SavedState,
+    Uploader,
+    check_address,
+    finishing,
+    format_job,
+    locking_downloads,
+    make_absolute,
+    make_conflict_error,
+    opening_backups,
+    read_record,
+    restore,
+)
 from anabranch.comm.base import Communicator, Feature
-from anabranch.errors import CheckpointError, Interrupted, StorageError, UsageError
-from anabranch.sites import get_last_rollback, hash_text
+from anabranch.errors import CheckpointError, DataError, Interrupted, StorageError, UsageError, flag
+from anabranch.sites import Lobby, find_coordinator, get_last_rollback, hash_text
 from anabranch.training.changes import read_position
 from anabranch.training.checkpoint.format import list_steps, read_state
 from anabranch.training.config.schema import Config
+from anabranch.training.joining.adopting import make_refusal
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.training.world import resolve_site, run_and_sync_errors
-from anabranch.utils.backups import (
-    DOWNLOAD_LOCK,
-    SavedState,
-    Uploader,
-    check_outside,
-    check_unmixed,
-    finishing,
-    make_conflict_error,
-    restore,
-)
-from anabranch.utils.bucket import Bucket, check_address
+from anabranch.utils.files import is_url
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import printing_status
@@ -41,27 +48,88 @@ def choose_run_path(config: Config) -> Path:
     return Path("runs", re.sub(r"[^\w-]", "-", "-".join(filter(None, names))))
 
 
-def restore_run(config: Config, folder: RunDirectory, step: int | None = None, *, overwrite: bool = False) -> None:
-    """Check the backup of `config`, and download it if `folder` has no state, or none at `step`."""
-    check_outside(str(config.run.backup), folder.path)
-    bucket = _open_bucket(config)
-    if not get_launcher_rank():
-        bucket.probe()
-    check_unmixed(str(config.run.backup), resolve_site(config).parallel.site, folder.path)
-    if overwrite:
-        if bucket.list_backups().manifests:
+def locate_backups(config: Config, folder: RunDirectory) -> str:
+    """Return the address of the backups of the run in `folder`, in a form that is right in any working directory."""
+    url = str(config.run.backup)
+    if is_url(url) or url == make_absolute(url) or not folder.config.is_file():
+        return make_absolute(url)
+    # Release 0.5 stored the path as it was typed, which was usually in a parent of the run.
+    run = read_record(folder.path).run
+    for base in (Path(), *folder.path.resolve().parents):
+        address = make_absolute(str(base / url))
+        with suppress(StorageError):
+            upload = _open_bucket(config.with_options(backup=address)).read_last_upload()
+            if upload and upload.run == run:
+                return address
+    return make_absolute(url)
+
+
+@contextmanager
+def restoring_run(
+    config: Config, folder: RunDirectory, step: int | None = None, *, overwrite: bool = False, is_joining: bool = False
+) -> Iterator[None]:
+    """Check the backup of `config`, and download it if `folder` has no state, or none at `step`.
+
+    The block starts the run. If it refuses a download, that is removed, so that the same directory works with another
+    address. `is_joining` tells that the run wants to join the job at its coordinator, whichever that is.
+    """
+
+    def has_state() -> bool:
+        return bool(list_checkpoints(folder.checkpoints)) or _is_cleaned(folder)
+
+    def check(manifest: Manifest) -> None:
+        if is_joining and manifest.job and folder.summary.name in manifest.files:
+            _check_not_earlier_job(resolve_site(config), manifest.job)
+
+    url = str(config.run.backup)
+    had_state = has_state()
+    site = resolve_site(config).parallel.site
+    with opening_backups(url, site, folder.path, has_state=had_state and not overwrite) as bucket:
+        if overwrite and bucket.read_last_upload():
             raise make_conflict_error(bucket, folder.path)
-        return
+        if not overwrite:
+            _check_usable(folder)
+            # Whichever process comes first downloads, and must say so even if it is otherwise silent.
+            with printing_status(partial(print, file=sys.stderr)) if get_launcher_rank() else nullcontext():
+                restore(bucket, folder.path, has_state, check=check)
+                if step is not None:
+                    restore(bucket, folder.path, lambda: step in list_steps(folder), step)
+    download = None if had_state or not has_state() else _identify_content(folder)
+    try:
+        yield
+    except (UsageError, DataError) as error:
+        if download == _identify_content(folder):
+            with suppress(UsageError, OSError), locking_downloads(folder.path):
+                folder.clear()
+                error.args = (
+                    f"{error.marked} That run came from {bucket.url}, and {folder.path} is empty again. For another "
+                    f"run or job, only {flag('backup')} must change.",
+                )
+        raise
+
+
+def _identify_content(folder: RunDirectory) -> tuple[list[Path], bool]:
+    """Return a value that changes once the run in `folder` has a state that it did not have before."""
+    return list_checkpoints(folder.checkpoints), folder.summary.exists()
+
+
+def _check_usable(folder: RunDirectory) -> None:
     try:
         folder.check_free()
     except UsageError:
         if not (folder.is_run() or (folder.path / DOWNLOAD_LOCK).exists()):
             raise
-    # Whichever process comes first downloads, and must say so even if it is otherwise silent.
-    with printing_status(partial(print, file=sys.stderr)) if get_launcher_rank() else nullcontext():
-        restore(bucket, folder.path, lambda: bool(list_checkpoints(folder.checkpoints)) or _is_cleaned(folder))
-        if step is not None:
-            restore(bucket, folder.path, lambda: step in list_steps(folder), step)
+
+
+def _check_not_earlier_job(config: Config, finished_job: str) -> None:
+    """Raise a `UsageError` if the coordinator of `config` has another job than the finished one in the backup."""
+    if config.parallel.join is None:
+        return
+    coordinator = find_coordinator(config.parallel.join, token_file=config.parallel.token_file)
+    with closing(Lobby(coordinator, str(config.parallel.site), may_define=False)) as lobby:
+        job = lobby.look()
+    if job and format_job(job.position.job_id) != finished_job:
+        raise make_refusal(config, f"{config.run.backup} has the results of another job. Pass a new {flag('backup')}")
 
 
 def _is_cleaned(folder: RunDirectory) -> bool:
@@ -81,7 +149,17 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
         return
 
     def start() -> Uploader:
-        return Uploader(_open_bucket(run.config), folder.path, lambda: _find_states(folder))
+        is_finished = folder.summary.exists()
+        awaits_admission = run.config.parallel.join is not None and not is_finished
+        bucket = _open_bucket(run.config)
+        uploader = Uploader(bucket, folder.path, lambda: _find_states(folder), awaits_admission=awaits_admission)
+        if not (is_finished or awaits_admission):
+            uploader.take_over()
+        return uploader
+
+    def begin() -> Uploader:
+        _store_address(folder, str(run.config.run.backup))
+        return start()
 
     def finish() -> None:
         # A launcher ends all ranks once one has exited, so they wait for the upload. Ranks that may fail cannot.
@@ -95,14 +173,23 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
                 run_and_sync_errors(comm, stack.close, StorageError)
 
     with ExitStack() as stack:
-        if uploader := run_and_sync_errors(comm, lambda: None if comm.rank else start()) if comm else start():
+        if uploader := run_and_sync_errors(comm, lambda: None if comm.rank else begin()) if comm else begin():
             stack.enter_context(finishing(uploader))
         try:
-            yield replace(run, get_backup_time=lambda: uploader.saved_at if uploader else None)
+            yield replace(run, uploader=uploader)
         except Interrupted:
             finish()
             raise
+        if uploader:  # A site may have reached the end of its job without a step of its own.
+            uploader.take_over()
         finish()
+
+
+def _store_address(folder: RunDirectory, url: str) -> None:
+    """Let `--resume` use `url` from now on, since the stored address may be that of a disk on another machine."""
+    if not folder.summary.exists() and (stored := folder.read_config()).run.backup not in (None, url):
+        with folder.lock():
+            folder.write_config(stored.with_options(backup=url))
 
 
 def _find_states(folder: RunDirectory) -> list[SavedState]:
@@ -156,4 +243,5 @@ def _describe_checkpoint(checkpoint: Path, time: float) -> SavedState:
         paths=[checkpoint / "state.json", *checksums],
         checksums=checksums,
         shared=[RunDirectory(checkpoint.parents[1]).frozen] if has_frozen else [],
+        job=format_job(position.job_id) if position and position.round else "",
     )

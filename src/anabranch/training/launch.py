@@ -25,7 +25,7 @@ from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.joining.joiner import Joiner
 from anabranch.training.replica import describe_replica_ranks
 from anabranch.training.resolve import resolve
-from anabranch.training.resume import check_data_exists, check_same_workers, list_changeable
+from anabranch.training.resume import check_data_exists, check_same_workers, describe_finished, list_changeable
 from anabranch.training.run import ResolvedRun, get_surviving_ranks
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.training.setup import open_run_directory, set_up
@@ -45,7 +45,7 @@ from anabranch.utils.launch_info import (
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import standardize_arguments
-from anabranch.utils.status import printing_status
+from anabranch.utils.status import log_wrapped, printing_status
 
 _ADVISED_STEPS = 4
 
@@ -244,6 +244,8 @@ def _train_and_report(
         with backing_up(run, folder, comm):  # Its last upload may have failed.
             if is_leader:
                 show_report(display, finished)
+                with printing_status(display.print_status):  # last, where it is not overlooked
+                    log_wrapped(describe_finished(folder, is_joining=not run.may_start_job))
         return
     test_each_epoch = test_each_epoch and comm is None and run.model.is_built_in and run.model_parallel_size == 1
     try:

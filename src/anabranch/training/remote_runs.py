@@ -6,10 +6,9 @@ import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from anabranch.backup import MANIFEST, Bucket, Manifest, check_one_job, download_files, locking_downloads, use_newest
 from anabranch.errors import UsageError, flag
 from anabranch.training.run_directory import RunDirectory, split_run_step
-from anabranch.utils.backups import download_files, locking_downloads, use_newest
-from anabranch.utils.bucket import MANIFEST, Bucket, Manifest
 from anabranch.utils.files import is_url, make_folder
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.platforms import try_lock
@@ -59,6 +58,7 @@ def open_run(
         return folder
 
     sites = Bucket(url).list_sites()
+    check_one_job(sites)
     if folder := use_newest(sites, download, step):
         return folder, step
     steps = sorted({manifest.step for site in sites for manifest in site.list_backups().manifests})

@@ -260,6 +260,22 @@ def check_resumable(directory: RunDirectory) -> None:
         notice(f"The run in {directory.path} has no checkpoint, so {outcome}.")
 
 
+def describe_finished(directory: RunDirectory, *, is_joining: bool = False) -> str:
+    """Return the message for a command that has found its run finished. `is_joining` tells that it is `join`."""
+    text = f"The run in {directory.path} had already finished, so nothing is trained."
+    if not is_joining:
+        return text
+    return (
+        f"{text} If the job is extended, repeat this command once its first site has started. To join a new job, "
+        f"{describe_fresh_start(directory.read_config())}."
+    )
+
+
+def describe_fresh_start(config: Config) -> str:
+    """Return a phrase that tells how the site of `config` leaves its stored run behind."""
+    return f"pass a new {flag('out')}" + (f" and a new {flag('backup')}" if config.run.backup else "")
+
+
 def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
     """Change the time limit of a resumed run to `seconds`.
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
+from anabranch.backup import Uploader
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset
 from anabranch.models import DBN
@@ -100,7 +101,7 @@ class ResolvedRun:
         has_spare_cores: Whether this process has more cores than threads, and the backend is not simulated.
         reordered_dataset: The dataset in the order that `--partition` requires, or None for random shards.
         may_start_job: For a site, whether it may start its job from untrained weights.
-        get_backup_time: Function that returns the time of the state in the last backup, if there is one.
+        uploader: The thread that backs up the run, in the process that has one.
     """
 
     config: Config
@@ -114,7 +115,7 @@ class ResolvedRun:
     has_spare_cores: bool = False
     reordered_dataset: Dataset | None = None
     may_start_job: bool = True
-    get_backup_time: Callable[[], float | None] = lambda: None
+    uploader: Uploader | None = None
 
     @property
     def model(self) -> ModelDescription:

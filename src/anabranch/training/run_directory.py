@@ -9,7 +9,7 @@
     kept/LABEL/          the run as it was at one checkpoint (see `keep_newest_checkpoint`)
     frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     tokenizer-copy/      the tokenizer of a language model
-    backup.json          the ID under which the run is backed up (see `utils/backups.py`)
+    backup.json          the ID under which the run is backed up (see `backup/manifest.py`)
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model
 
@@ -312,7 +312,7 @@ class RunDirectory:
         from anabranch.utils.environment import collect_environment
 
         if overwrite:
-            self._clear()
+            self.clear()
         else:
             self.check_free()
         make_folder(self.path)
@@ -400,7 +400,8 @@ class RunDirectory:
             except OSError as error:
                 raise storage_error(path, error) from error
 
-    def _clear(self) -> None:
+    def clear(self) -> None:
+        """Delete the files of the run, and keep any others."""
         # The cluster description is kept because the new run may read it.
         existing = [
             path for path in (*self.own_paths, self.path / "backup.json") if path.exists() and path != self.cluster

@@ -14,10 +14,11 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from anabranch.backup import Uploader, format_job
 from anabranch.comm.base import Communicator, LinkUsage, get_link_usage, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
-from anabranch.errors import StorageError, UsageError, flag
+from anabranch.errors import StorageError, UsageError, flag, spell_options
 from anabranch.models import DBN
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
@@ -29,6 +30,7 @@ from anabranch.sites import (
     ProgressMeter,
     Record,
     Rejoined,
+    SiteHistory,
     SiteProcesses,
     find_coordinator,
     hash_text,
@@ -39,6 +41,7 @@ from anabranch.strategies.base import iter_steps
 from anabranch.strategies.runtime.roles import list_stored_global_weights
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
+from anabranch.strategies.sync.checksums import project_values
 from anabranch.strategies.sync.elastic_group import ElasticGroup, TaskPlace, list_buffers
 from anabranch.strategies.sync.joint_stopping import JOINT_ERRORS, make_joint
 from anabranch.strategies.sync.model_meaning import describe_meaning
@@ -54,6 +57,7 @@ from anabranch.training.changes import follow_return
 from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
+from anabranch.training.inputs.data import get_fingerprint
 from anabranch.training.joining.describing import (
     REMEDIES,
     describe_options,
@@ -64,6 +68,7 @@ from anabranch.training.joining.describing import (
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Plan
 from anabranch.training.replica import ModelReplica
+from anabranch.training.resume import describe_fresh_start
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.site_phases import JobPhase, PhaseChanged
@@ -107,6 +112,16 @@ class _ProgressReporter(Callback):
 
     def on_step(self, _task: str, step: Step) -> None:
         self._meter.count(step.loss, step.examples, step.examples * self._length)
+
+
+class _BackupTakeover(Callback):
+    """A callback that lets `uploader` displace an earlier machine, once a step shows that this one is in the job."""
+
+    def __init__(self, uploader: Uploader) -> None:
+        self._uploader = uploader
+
+    def on_step(self, _task: str, _step: Step) -> None:
+        self._uploader.take_over()
 
 
 @dataclass
@@ -276,7 +291,10 @@ class SiteRun:
         self.undo.callback(membership.close)
         self._membership = membership
         membership.rollbacks = (journal.restored_job or {}).get("rollbacks", "")
-        membership.activity.get_saved_times = lambda: (journal.saved_at, self.run.get_backup_time())
+        uploader = self.run.uploader
+        membership.activity.get_saved_times = lambda: (journal.saved_at, uploader.saved_at if uploader else None)
+        if uploader:
+            journal.add_callback(_BackupTakeover(uploader))
         journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
         membership.progress.report_length(total_steps)
         return membership
@@ -329,6 +347,21 @@ class SiteRun:
             remedies=REMEDIES,
             may_start=self.run.may_start_job,
             record=self._record,
+            history=self._describe_history(),
+        )
+
+    def _describe_history(self) -> SiteHistory:
+        fingerprint = get_fingerprint(self.run.dataset)
+        # Sums over many rows show nothing of one example, and tolerate another machine's rounding.
+        values = torch.tensor(
+            [x for row_sums in fingerprint.values for x in row_sums], dtype=torch.float64, device="cpu"
+        )
+        saved = self.journal.restored_job
+        return SiteHistory(
+            data=[fingerprint.examples, *project_values(values, 0).tolist()],
+            sites=(saved or {}).get("sites", {}),
+            is_new=saved is None,
+            fresh_start=spell_options(describe_fresh_start(self.run.config)),
         )
 
     def _define_job(self, task: Task, total_steps: int) -> JobDefinition:
@@ -419,7 +452,8 @@ def _describe_job(sites: ElasticGroup) -> dict[str, Any]:
     definition = sites.membership.settings.definition
     options = {**definition.options, **parse_choice(sites.choice)}
     origin = {"base": sites.membership.base, "rollbacks": sites.membership.rollbacks}
-    return {"definition": replace(definition, options=options).to_json(), **origin}
+    identity = {"id": format_job(sites.membership.position.job_id), "sites": sites.membership.recovery.describe()}
+    return {"definition": replace(definition, options=options).to_json(), **origin, **identity}
 
 
 def _continue_at(state: TaskState, task: Task) -> TaskState:

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from anabranch.backup import SavedState, Uploader, finishing
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.spread.directory import LoopDirectory
 from anabranch.integrations.spread.workers import Workers
-from anabranch.utils.backups import SavedState, Uploader, finishing
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import is_dtensor, to_local
@@ -31,14 +31,20 @@ Snapshot = tuple[dict[str, Any], dict[str, Any]]
 class Autosave:
     """The writer of what `collect` returns to `directory`. All methods are collective over the `workers`.
 
-    It closes `undo` before it ends the process.
+    It closes `undo` before it ends the process. A loop that `is_site` takes over its backup only with its first step.
 
     Attributes:
         is_stopping: Whether SIGTERM has arrived.
     """
 
     def __init__(
-        self, directory: LoopDirectory, workers: Workers, collect: Callable[[], Snapshot], undo: ExitStack
+        self,
+        directory: LoopDirectory,
+        workers: Workers,
+        collect: Callable[[], Snapshot],
+        undo: ExitStack,
+        *,
+        is_site: bool,
     ) -> None:
         self.is_stopping = False
         self._directory = directory
@@ -61,12 +67,19 @@ class Autosave:
             if workers.max(not directory.is_shared(self._last_rank))[0]:
                 raise UsageError(f"backup needs an out that all processes share, but {directory.path} is not one.")
             if workers.process == 0:
-                self._uploader = Uploader(directory.bucket, directory.path, lambda: self._newest)
+                self._uploader = Uploader(
+                    directory.bucket, directory.path, lambda: self._newest, awaits_admission=is_site
+                )
                 self._uploads.enter_context(finishing(self._uploader))
 
     def get_saved_times(self) -> tuple[float | None, float | None]:
         """Return the times since 1970 of the states in the last checkpoint and in the last backup."""
         return self._newest[0].time if self._newest else None, self._uploader.saved_at if self._uploader else None
+
+    def take_over_backup(self) -> None:
+        """Stop any earlier machine from writing to the loop's backup."""
+        if self._uploader:
+            self._uploader.take_over()
 
     def catch_signal(self) -> None:
         """Handle SIGTERM until training ends, which only the main thread can."""
@@ -123,6 +136,7 @@ class Autosave:
 
     def end_step(self) -> None:
         """Save if that is due, and stop after SIGTERM. Several processes ask each other only every few steps."""
+        self.take_over_backup()
         self._countdown -= 1
         if self._countdown > 0 and not self._workers.is_one_process:
             return

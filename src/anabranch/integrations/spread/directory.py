@@ -16,10 +16,9 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from anabranch.backup import Bucket, SavedState, opening_backups, restore
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.models import extra_state
-from anabranch.utils.backups import SavedState, check_outside, check_unmixed, restore
-from anabranch.utils.bucket import Bucket
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import check_local_path, make_folder, make_writable_folder
 from anabranch.utils.platforms import try_lock
@@ -45,18 +44,17 @@ class LoopDirectory:
         except TypeError:
             raise UsageError(f"out must be the path of a directory, got {out!r}.") from None
         make_writable_folder(self.path)
-        self.bucket = None if backup is None else Bucket(backup).for_site(site)
-        if backup and self.bucket:
-            check_outside(backup, self.path)
-            self.bucket.probe()
-            check_unmixed(backup, site, self.path)
-            restore(self.bucket, self.path, lambda: bool(self.list_numbers()))
+        self.bucket: Bucket | None = None
+        if backup is not None:
+            with opening_backups(backup, site, self.path, has_state=bool(self.list_numbers())) as self.bucket:
+                restore(self.bucket, self.path, lambda: bool(self.list_numbers()))
 
     def describe(self, number: int, header: Mapping[str, Any]) -> SavedState:
         """Return the checkpoint with that `number` and `header`, for its backup."""
         paths = [self.locate(number, rank) for rank in range(header["last_rank"] + 1)]
         step = header["steps"]
-        return SavedState(f"{number} at {step}", time.time(), step, [step], header["has_ended"], paths)
+        job = header.get("job", "")
+        return SavedState(f"{number} at {step}", time.time(), step, [step], header["has_ended"], paths, job=job)
 
     def is_shared(self, last_rank: int) -> bool:
         """Return whether all processes up to `last_rank` have locked this very directory."""

@@ -34,6 +34,7 @@ from anabranch.sites import (
     Membership,
     Rejoined,
     Relay,
+    SiteHistory,
     SiteProcesses,
     State,
     check_fixed_options,
@@ -253,6 +254,7 @@ class ElasticOptions:
             needs_equal_sites=needs_equal_sites(strategy, module),
             launch=launch,
             remedies=_REMEDIES,
+            history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
         )
 
     def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:

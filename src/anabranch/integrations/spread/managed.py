@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from anabranch.backup import format_job, has_backups
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.spread.arguments import list_options
 from anabranch.integrations.spread.autosave import (
@@ -31,7 +32,6 @@ from anabranch.models import extra_state
 from anabranch.models.state import ModuleState
 from anabranch.strategies import Strategy
 from anabranch.strategies.runtime.roles import may_have_placeholders
-from anabranch.utils.backups import has_backups
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
@@ -68,7 +68,13 @@ class LoopArguments:
         if self.directory:
             extra_state.encode("scheduler", [schedule.state_dict() for schedule in self.schedules])  # to fail early
             header = self.directory.read_newest_header()
-            self.plan = replace(self.plan, earlier_options=header.get("options", {}), resumes=bool(header))
+            self.plan = replace(
+                self.plan,
+                earlier_options=header.get("options", {}),
+                earlier_sites=header.get("sites", {}),
+                resumes=bool(header),
+                is_new=not header,
+            )
             self.is_finished = _is_complete(header, plan.steps)
             if site and backup and not header and has_backups(backup):
                 announce(f"Only other sites have a backup at {backup}, so this one waits for their job.")
@@ -127,12 +133,15 @@ class ManagedLoop:
         self._follow_schedules()
 
     def _use_directory(self, directory: LoopDirectory, undo: ExitStack) -> None:
-        autosave = Autosave(directory, self.workers, self._collect, undo)
+        sites = self._setup.elastic_group
+        autosave = Autosave(directory, self.workers, self._collect, undo, is_site=sites is not None)
         if snapshot := autosave.read():
             self._check_header(snapshot[0], directory)
             self._restore(*snapshot, directory)
-        if sites := self._setup.elastic_group:
+        if sites:
             sites.membership.activity.get_saved_times = autosave.get_saved_times
+        elif not self.has_ended:
+            autosave.take_over_backup()
         if not self.has_ended:
             self.autosave = autosave
             autosave.catch_signal()
@@ -140,6 +149,11 @@ class ManagedLoop:
         events.save = autosave.save
         events.check_stop = autosave.check_stop
         events.should_stop = lambda: autosave.is_stopping
+
+    def describe_sites(self) -> dict[str, Any]:
+        """Return what a checkpoint stores of the sites of the job."""
+        sites = self._setup.elastic_group
+        return sites.membership.recovery.describe() if sites else {}
 
     def confirm_entry(self) -> None:
         """Wait until the site may train with the state that it has now, which may bring it the job's."""
@@ -229,6 +243,7 @@ class ManagedLoop:
     def save_last(self) -> None:
         """Save the finished loop, if it has a directory."""
         if self.autosave:
+            self.autosave.take_over_backup()
             self.autosave.save()
             self.autosave.release_signal()
 
@@ -245,7 +260,10 @@ class ManagedLoop:
         if self.has_ended:  # These load without the strategy, and so without the job.
             content["parameters"] = self._list_trained()
             content["buffers"] = ModuleState(self._setup.module).tensors()
-        return {**self._header, "steps": self._steps, "has_ended": self.has_ended}, content
+        header = {**self._header, "steps": self._steps, "has_ended": self.has_ended}
+        if (sites := self._setup.elastic_group) and sites.membership.position.round:
+            header |= {"job": format_job(sites.membership.position.job_id), "sites": self.describe_sites()}
+        return header, content
 
     def _list_trained(self) -> dict[str, Tensor]:
         trained = {id(p) for runner in self._runners for p in runner.flat.parameters}

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Integral
 from typing import Any
@@ -27,6 +27,8 @@ class LoopPlan:
         properties: Values that must be equal at all sites that have them, by their names in a message.
         agreement: Values that all workers must have, by their names in a message.
         earlier_options: The strategy's options in the checkpoint from which the loop resumes.
+        earlier_sites: The sites that this checkpoint records, as in `SiteHistory`.
+        is_new: Whether the loop is sure to load no saved state.
         resumes: Whether the loop has a checkpoint in its own directory.
         may_start: Whether the site may start a job, which it must not if only others have a backup.
     """
@@ -37,6 +39,8 @@ class LoopPlan:
     properties: Mapping[str, str] = field(default_factory=dict)
     agreement: Mapping[str, str] = field(default_factory=dict)
     earlier_options: Mapping[str, Any] = field(default_factory=dict)
+    earlier_sites: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    is_new: bool = False
     resumes: bool = False
     may_start: bool = True
 

@@ -83,6 +83,10 @@ class SiteStatus:
     """Whether it has trained, or has loaded a saved state. `Admission`, `Membership` -> `Admission`."""
     is_provisional: bool | None = None
     """Whether it may still load a saved state. `Membership` -> `Admission`, `Membership`."""
+    is_new: bool | None = None
+    """Whether it has no saved state, and may have been meant to start a new job. `Recovery` -> `Admission`."""
+    data: list[float] | None = None
+    """The numbers that identify its data, as in `SiteHistory`. `Recovery` -> `Recovery`."""
 
     # Its way to the next round.
 
@@ -217,6 +221,7 @@ _TYPE_PARSERS: dict[object, Callable[[Any], Any]] = {
     float | None: _to_number,
     Position | None: lambda value: Position(*map(_to_integer, value)),
     list[str] | None: lambda value: list(map(_to_text, _to_list(value))),
+    list[float] | None: lambda value: list(map(_to_number, _to_list(value))),
     tuple[str, int] | None: _parse_address,
     tuple[int, float] | None: _parse_round_loss,
     dict[str, tuple[bool, str]] | None: _parse_misses,

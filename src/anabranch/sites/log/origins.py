@@ -70,14 +70,14 @@ def compare_origins(site: Weights, job: Weights) -> Verdict:
     return "follow" if _may_give_way(site, job) else "refuse"
 
 
-def describe_unrelated(site: Weights, job: Weights) -> str:
-    """Return why a `site` that `compare_origins` has refused must stay out of `job`, and what to do."""
+def describe_unrelated(site: Weights, job: Weights, fresh_start: str) -> str:
+    """Return why a `site` that `compare_origins` has refused must stay out of `job`, and what to do.
+
+    `fresh_start` tells how the site leaves its saved state behind.
+    """
     comparison = f"It has {site.describe()}, and the coordinator has {job.describe()}"
     if site.position.round:
-        return (
-            f"it holds the state of another job. {comparison}. Resume it at another coordinator, or join from a new "
-            "directory and without a saved state"
-        )
+        return f"it holds the state of another job. {comparison}. Resume it at another coordinator, or {fresh_start}"
     return (
         f"its trained weights would be lost. {comparison}. To train them, start a new job at another coordinator. To "
         "take the job's, use the job's model and load no other weights into it"

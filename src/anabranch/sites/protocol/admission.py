@@ -23,6 +23,7 @@ from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter
 from anabranch.sites.log.job import Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Verdict, Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import compare_histories, get_last_rollback, merge_histories
+from anabranch.sites.protocol.recovery import Recovery
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
@@ -40,6 +41,7 @@ _MAX_LINK_SETBACKS = 3
 _CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
 _REPLACED = "it was stalled, and was started again"
+_RESTART = "For the new job, first restart the coordinator"
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 
 
@@ -53,6 +55,7 @@ class Admission:
         missing_round: The round that the job has reached, if this untrained site waits for its state, and else 0.
         waiting_for: A phrase for messages that names what the site waits for, or "".
         warnings: Sentences for the user, which the training thread removes and shows.
+        recovery: The sites that have trained this one's state.
     """
 
     def __init__(self, settings: SiteSettings, position: Position, peers: BasePeers) -> None:
@@ -79,6 +82,8 @@ class Admission:
         self._timers = dict[str, tuple[object, float]]()
         self._warned = dict[str, object]()
         self._traced_place = ("", "")
+        self._was_member = False
+        self.recovery = Recovery(settings, self._client)  # first, since `settings` tells others that it has reported
         self._client.update_status(settings=settings.digest, position=position)
 
     # The site's state.
@@ -113,6 +118,7 @@ class Admission:
     def adopt(self, job: Job, *, has_contributed: bool) -> None:
         """Record that the site holds the state of `job`, by a round to which it `has_contributed` or by a transfer."""
         self._position = job.position
+        self.recovery.record(job)
         if job.attempt:  # A replayed round brings only its position.
             self._origin = job.origin
         self._has_contributed |= has_contributed
@@ -205,6 +211,7 @@ class Admission:
             self.missing_round = 0
         if place == "member":
             self._held = job
+            self._was_member = True
         if not waiting_for.startswith(_CONNECTION):
             self._timers.pop("unreachable", None)
         self._client.update_status(waits=self.is_outside and not is_ending and self._site not in job.transfers)
@@ -340,7 +347,7 @@ class Admission:
                 "replaced",
                 job.position.origin,
                 f"The job had begun again, and reached round {job.position.round:,}. This site's state of round "
-                f"{position.round:,} replaces that.",
+                f"{position.round:,} replaces that. {self.recovery.advise_new_start('here')}",
             )
         if job.members:
             claimed = replace(claimed, round_trip=job.round_trip, connections=job.connections)
@@ -359,6 +366,8 @@ class Admission:
         is_latest = self._has_contributed and position == job.position
         is_complete = is_latest or settings.is_fixed or bool(settings.initial_sites)
         expected = claimed.expected or position.sites
+        if expected > 1 and position.round and not (claimed.awaited or claimed.expected):
+            claimed = replace(claimed, awaited=self.recovery.names)
         was_alone = expected < 2 and set(claimed.awaited) <= {get_name(self._site)}
         claimed = replace(claimed, expected=0 if is_complete or was_alone else expected)
         self._post_claim(job, claimed)
@@ -398,9 +407,24 @@ class Admission:
             self._client.post_together(self._with_link(entry), size)
             return "pending", ""
         if self._site not in job.candidates:
+            self._warn_of_resumed_job(job)
             request = Request(group=job.group, site=self._site, turn=job.get_setback(self._site).times)
             self._client.post_together(self._with_link(request), size)
         return "outside", "the end of the current round, at which this site is admitted"
+
+    def _warn_of_resumed_job(self, job: Job) -> None:
+        """Tell the user of a new site that asks to join `job` if that has just come from a checkpoint."""
+        settings = self._settings
+        is_replaced = self._was_member and not self._is_in(job)
+        is_resumed = is_replaced or (job.expected > 0 and settings.may_start)
+        if settings.history.is_new and is_resumed and self._position.round == 0 < job.position.round:
+            holder = get_name(job.members[0])
+            self.warn(
+                "resumed",
+                job.position.job_id,
+                f"This site has no checkpoint, and continues the job that {holder} has resumed at round "
+                f"{job.position.round:,}. {self.recovery.advise_new_start(f'at {holder}')}",
+            )
 
     def _find_conflict(self, job: Job) -> str | None:
         """Return why this site does not fit `job`, or None if it does. The reason is "" until it is known."""
@@ -411,12 +435,21 @@ class Admission:
             return "the coordinator does not have the job's definition. Restart it" if is_lost else ""
         if difference and job.members and self._has_new_plan(job):
             return f"{difference}. To change the plan, stop all sites, and resume this one first"
+        fresh_start = settings.history.fresh_start
+        is_of_other_job = self._position.round > 0 and not self._is_in(job)
+        if difference and is_of_other_job:
+            return (
+                f"it holds the state of another job. To join this one, {fresh_start}. The two jobs differ as follows: "
+                f"{difference}"
+            )
         if difference:
             return difference
         if get_name(self._site) in map(get_name, job.members):
             return "a running site has the same name. Give each site a name of its own"
         if self._compare_weights(job) == "refuse":
-            return describe_unrelated(self.weights, Weights.of(job))
+            return describe_unrelated(self.weights, Weights.of(job), fresh_start)
+        if is_of_other_job and (problem := self.recovery.find_other_data(job.members)) is not None:
+            return problem
         if len(job.members) >= settings.max_members:
             return f"the job has its {len(job.members)} sites, and its strategy cannot take more. Use diloco instead"
         return None
@@ -505,6 +538,21 @@ class Admission:
             and not peers.explain_failure(site)
             and not any(site in peers.list_misses(each) or each in peers.list_misses(site) for each in job.members)
         ]
+
+    def check_newcomer(self, site: str) -> str:
+        """Return why this site must not send its saved state to `site`, or "". Warn if that may be a mistake."""
+        status = self._client.get_heartbeat(site).status
+        if not (status.is_new and self._get_position(site).round == 0 < self._position.round):
+            return ""
+        if problem := self.recovery.find_other_data([site]):
+            return f"The site {get_name(self._site)} leaves {self._client.coordinator}: {problem}. {_RESTART}."
+        self.warn(
+            "newcomer",
+            get_name(site),
+            f"The site {get_name(site)} has no checkpoint, and continues from this site's round "
+            f"{self._position.round:,}. {self.recovery.advise_new_start('here')}",
+        )
+        return ""
 
     def may_enter(self, job: Job, site: str) -> bool:
         """Return whether `site` holds the state of `job`, and so can take part in the current round.

@@ -10,6 +10,7 @@ from anabranch.sites import (
     Position,
     Record,
     Relay,
+    SiteHistory,
     SiteProcesses,
     SiteSettings,
     make_token,
@@ -43,6 +44,7 @@ def open_site(
     launch: CommonLaunch | None = None,
     may_start: bool = True,
     start_sites: int | None = None,
+    history: SiteHistory | None = None,
 ) -> Membership:
     """Begin to connect the site `name`, which trains with `strategy`, and return its membership. Collective.
 
@@ -74,6 +76,7 @@ def open_site(
         preparation=definition.preparation,
         may_start=may_start,
         start_sites=start_sites or 1,
+        history=history or SiteHistory(),
     )
     # If this site starts the job, its token becomes the job's ID.
     return Membership(settings, Position(int(token, 16), 0, 0), processes, record)

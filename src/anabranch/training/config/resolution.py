@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
+from anabranch.backup import is_object_store
 from anabranch.errors import flag
 from anabranch.strategies.registry.catalogue import CATALOGUE, find
 from anabranch.strategies.registry.declaration import AUTO
@@ -29,6 +30,7 @@ from anabranch.utils.formatting import format_count
 from anabranch.utils.status import log_wrapped
 
 SITE_CHECKPOINT_SECONDS = 300
+_BUCKET_CHECKPOINT_SECONDS = 60
 """The default interval of a site. The other sites have the job's state too."""
 
 SHORT_RUN_STRATEGY = "allreduce"
@@ -106,6 +108,9 @@ def resolve_defaults(
         labeled = labeled * workers // parts
         if isinstance(config.run.checkpoint_seconds, DefaultFloat):
             config = config.with_options(checkpoint_seconds=float(SITE_CHECKPOINT_SECONDS))
+    if is_object_store(config.run.backup or "") and isinstance(config.run.checkpoint_seconds, DefaultFloat):
+        # A bucket may keep and bill each deleted backup for days.
+        config = config.with_options(checkpoint_seconds=float(_BUCKET_CHECKPOINT_SECONDS))
     entry = config.capabilities()
     if config["carry"]:  # It has no outer momentum by default.
         entry = replace(entry, gain=1 / (1 - min(config["outer_momentum"] or 0, 0.9)))

@@ -401,7 +401,7 @@ class RunOptions:
     """Log the options and per-epoch metrics to Weights & Biases or MLflow.
     Configure the service with its own environment variables."""
     checkpoint_seconds: float = option(DefaultFloat(10.0), least=0, resumable=True)
-    """Seconds between checkpoints. Default: 10, or 300 with --join.
+    """Seconds between checkpoints. Default: 10, 60 with a bucket as --backup, or 300 with --join.
     Synchronous strategies also write checkpoints within an epoch, other strategies only at the end of one."""
     keep_every: Annotated[int | None, tyro.conf.arg(metavar="STEPS")] = option(
         None, least=1, needs=["steps"], resumable=True

@@ -114,7 +114,7 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
     Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
     """
     local_fingerprint = (
-        _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else _get_fingerprint(dataset)
+        _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else get_fingerprint(dataset)
     )
     expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), local_fingerprint.as_json()))
     matched, difference = _match_fingerprint(expected, dataset)
@@ -180,7 +180,7 @@ def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Finger
     check_data_unchanged(dataset, folder)
     data_note = folder.read_data_record()
     if data_note is None:
-        folder.write_data_record(data_note := DataRecord(_get_fingerprint(dataset), dataset.preparation))
+        folder.write_data_record(data_note := DataRecord(get_fingerprint(dataset), dataset.preparation))
     return data_note.sketch
 
 
@@ -190,16 +190,17 @@ def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset
     The description is None if they match. If only the scaling of release 0.1.0 matches the fingerprint, the dataset is
     returned with that scaling.
     """
-    difference = expected.difference(_get_fingerprint(dataset))
+    difference = expected.difference(get_fingerprint(dataset))
     has_ids = dataset.preparation is not None and dataset.preparation.scaling.ids is not None  # They were never scaled.
     if difference and not has_ids:
         legacy = apply_legacy_scaling(dataset)
-        if not expected.difference(_get_fingerprint(legacy)):
+        if not expected.difference(get_fingerprint(legacy)):
             return legacy, None
     return dataset, difference
 
 
-def _get_fingerprint(dataset: Dataset) -> Fingerprint:
+def get_fingerprint(dataset: Dataset) -> Fingerprint:
+    """Return the fingerprint of `dataset`, with all of its partitions."""
     return (
         dataset.partitions.sketch
         if dataset.partitions

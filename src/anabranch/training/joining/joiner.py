@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from anabranch.backup import Bucket, check_job, format_job, has_backups
 from anabranch.data import Preparation
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import CheckpointError, DataError, UsageError, flag
@@ -38,9 +39,9 @@ from anabranch.training.joining.describing import (
     describe_properties,
     get_job_value,
 )
+from anabranch.training.resume import describe_fresh_start
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
-from anabranch.utils.backups import has_backups
 from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
@@ -141,6 +142,8 @@ class Joiner:
                 return self._adopt(config, job)
             raise
         job = lobby.wait_for_turn()
+        if job:
+            _check_backup(config, job.position)
         if job and not _has_definition(run, job.definition):
             del run  # Its data are read again.
             return self._adopt(config, job)
@@ -153,6 +156,7 @@ class Joiner:
         return run
 
     def _adopt(self, config: Config, job: DefinedJob) -> ResolvedRun:
+        _check_backup(config, job.position)
         options = read_job_options(job.definition)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
@@ -183,6 +187,8 @@ class Joiner:
         checkpoints = list_checkpoints(folder.checkpoints)
         position = next(filter(None, map(read_position, reversed(checkpoints))), None)
         history = read_rollbacks(checkpoints)
+        if position and position.round:
+            _check_backup(config, position)
         lobby = self._open_lobby(config, position)
         lobby.announce(position, history)
         adopted = dict[str, Any]()
@@ -199,11 +205,14 @@ class Joiner:
         is_finished = folder.summary.exists() and not has_own_plan
         if is_finished or has_own_plan:
             job = lobby.look()
+            if job is None and is_finished and self.waits_for_job and lobby.has_predecessor():
+                job = lobby.wait_for_turn()  # Another site is about to extend the job.
         else:
             job = lobby.wait_for_turn(awaits_others=self.waits_for_job and bool(position and position.sites > 1))
         if job and position and position.job_id != job.position.job_id:
             if is_finished and self.waits_for_job:
-                raise make_refusal(config, f"{folder.path} holds the results of another job. Pass a new {flag('out')}")
+                problem = f"{folder.path} holds the results of another job"
+                raise make_refusal(config, f"{problem}. To join this one, {describe_fresh_start(config)}")
             job = None  # Admission decides between the two states.
         adopted |= self._choose_min_sites(config, stored, job, checkpoints)
         if job and not has_own_plan and job.has_later_plan(position, history):
@@ -248,6 +257,12 @@ class Joiner:
         if definition is None or definition.min_sites == (config[_MIN_SITES] or 1):
             return {}
         return {_MIN_SITES: read_job_options(definition)[_MIN_SITES]}
+
+
+def _check_backup(config: Config, position: Position) -> None:
+    """Raise a `UsageError` if the address of the site's backups belongs to another job than that at `position`."""
+    if config.run.backup is not None:
+        check_job(Bucket(config.run.backup).for_site(config.parallel.site), format_job(position.job_id))
 
 
 def _read_definition(checkpoints: list[Path]) -> JobDefinition | None:
