@@ -58,11 +58,12 @@ from anabranch.strategies.sync.outer import (
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import compress_option, compute_example_weight, weight_option
 from anabranch.types import Step
-from anabranch.utils.fields import DefaultFloat, DefaultTrue, check_ranges, option
+from anabranch.utils.fields import DefaultTrue, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile
 
-_RATE = DefaultFloat(0.4)
-_MOMENTUM = DefaultFloat(0.9)
+# Identity tells these defaults from a caller's equal numbers. Python may share a literal, but not a parsed float.
+_RATE = float("0.4")
+_MOMENTUM = float("0.9")
 
 
 @declared(

@@ -6,11 +6,12 @@ read that key. Python rejects a repeated keyword before it calls the function, s
 
 import codecs
 import dis
-import importlib
 import inspect
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any, SupportsIndex
+
+from anabranch.utils.plain_values import represent_in_yaml
 
 _TORCH_SAVE_PROTOCOL = 2
 
@@ -44,15 +45,8 @@ class OverridableKeyword(str):
 
 
 def register_with_yaml() -> None:
-    """Make PyYAML write an `OverridableKeyword` as a plain string, if it is installed. It looks up exact types."""
-    try:
-        yaml = importlib.import_module("yaml")
-    except ImportError:
-        return
-    for kind in (yaml.representer.SafeRepresenter, yaml.representer.Representer, yaml.SafeDumper, yaml.Dumper):
-        # A class that inherits its table must continue to, or it would miss what other libraries add later.
-        if "yaml_representers" in vars(kind):
-            kind.add_representer(OverridableKeyword, lambda dumper, keyword: dumper.represent_str(str(keyword)))
+    """Make PyYAML write an `OverridableKeyword` as a plain string, if it is installed."""
+    represent_in_yaml(OverridableKeyword, str, "SafeRepresenter", "Representer", "SafeDumper", "Dumper")
 
 
 def _get_instruction(frame: FrameType | None) -> str:

@@ -24,6 +24,7 @@ from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import Option, options_of
 from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_stored_value
+from anabranch.utils.plain_values import register_default_values
 from anabranch.utils.type_hints import split_type
 
 AUTO = "auto"
@@ -46,6 +47,8 @@ Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"
 - "late": Each step starts from stale weights.
 - "otherwise": None of these.
 """
+
+register_default_values()  # Every strategy and every configuration needs this module.
 
 
 @dataclass(frozen=True, kw_only=True)

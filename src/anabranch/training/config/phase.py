@@ -22,6 +22,7 @@ from anabranch.training.config.defaults import (
 )
 from anabranch.training.config.schema import FineTuningOptions, KeepPolicy, StopRule, TrainingOptions, get_epoch_limit
 from anabranch.utils.fields import DefaultFloat, DefaultInt
+from anabranch.utils.plain_values import to_plain
 
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9
 
@@ -125,12 +126,12 @@ class PhaseOptions:
         has_steps = self.max_steps is not None or self.warm_up_steps
         return Rule(
             self.optimizer,
-            self.learning_rate,
+            to_plain(self.learning_rate),
             momentum,
             early,
             self.early_epochs,
             self.schedule,
-            self.epoch_limit,
+            to_plain(self.epoch_limit),
             beta_2=self.beta2,
             muon_momentum=self.muon_momentum,
             clip_norm=None if self.clip_norm == inf else self.clip_norm,

@@ -31,6 +31,7 @@ from anabranch.training.config.parallel import ParallelOptions as ParallelOption
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
 from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, option, options_of
 from anabranch.utils.formatting import split_names
+from anabranch.utils.plain_values import to_plain
 
 StopRule = Literal["epochs", "convergence"]
 KeepPolicy = Literal["last", "best"]
@@ -498,7 +499,9 @@ class Config:
         capabilities = self.capabilities(strategy)
         excluded = {name for other in self.all_capabilities for name in other.takes} - set(capabilities.takes)
         values = {
-            name: value for name, value in self.parallel.explicit_strategy_options().items() if name not in excluded
+            name: to_plain(value)
+            for name, value in self.parallel.explicit_strategy_options().items()
+            if name not in excluded
         }
         for name, field_name in capabilities.takes.items():  # False is otherwise the same as not set
             if isinstance(capabilities.defaults.get(field_name), DefaultFalse) and self[name] is False:
