@@ -1,5 +1,9 @@
 """What a Trainer decides when it is a site. Its partner is a plain loop, since a process can have only one Trainer."""
 
+import inspect
+from contextlib import ExitStack
+from types import SimpleNamespace
+
 import pytest
 import safetensors.torch
 import torch
@@ -9,6 +13,7 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.joined import JoinedTrainer, Length
 from anabranch.models import extra_state
 
@@ -113,3 +118,30 @@ def test_checkpoint_resumes_with_its_order_of_the_data_and_one_of_format_3_with_
     del header["job"]
     path.write_bytes(safetensors.torch.save(tensors | {"header": extra_state.encode("header", header)}))
     assert read_order("old", checkpoint) == plain[6:]
+
+
+def test_replaced_methods_keep_their_parameter_names(tmp_path):
+    import transformers
+
+    replaced = []
+
+    class Inspect(transformers.TrainerCallback):
+        def on_step_end(self, *_, **__):
+            for name, method in vars(trainer).items():
+                if inspect.isfunction(original := getattr(type(trainer), name, None)):
+                    assert inspect.signature(method) == inspect.signature(original.__get__(trainer)), name
+                    replaced.append(name)
+            trainer.log(logs={"own": 1.0})
+
+    trainer = make_trainer(tmp_path, {"store": torch.distributed.HashStore()}, [Inspect()], max_steps=2)
+    trainer.train()
+    assert "log" in replaced
+    assert sum("own" in entry for entry in trainer.state.log_history) == 2
+
+
+def test_interceptor_may_name_its_parameters_differently():
+    loop = SimpleNamespace(advance=lambda data_fetcher, *, last=False: (data_fetcher, last))
+    attachment = Attachment.__new__(Attachment)
+    with ExitStack() as attachment.undo:
+        attachment.intercept(loop, "advance", lambda advance, number, **options: advance(number + 1, **options))
+        assert loop.advance(data_fetcher=1, last=True) == (2, True)

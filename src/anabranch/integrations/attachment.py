@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -211,8 +212,19 @@ class Attachment:
         self.replace(owner, name, wrapped, undo)
 
     def intercept(self, owner: object, name: str, function: Callable[..., Any]) -> None:
-        """Until training ends, replace the method `name` of `owner` with `function`, which gets that method first."""
-        self.replace(owner, name, functools.partial(function, getattr(owner, name)))
+        """Until training ends, replace the method `name` of `owner` with `function`, which gets that method first.
+
+        Callers keep the method's parameter names, because `function` gets by position whatever the method can.
+        """
+        method = getattr(owner, name)
+        signature = inspect.signature(method)
+
+        @functools.wraps(method)
+        def intercepted(*args: Any, **kwargs: Any) -> Any:
+            bound = signature.bind(*args, **kwargs)
+            return function(method, *bound.args, **bound.kwargs)
+
+        self.replace(owner, name, intercepted)
 
     @contextmanager
     def aborting(self) -> Iterator[None]:

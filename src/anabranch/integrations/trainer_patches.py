@@ -1,5 +1,6 @@
 """All patches of transformers' `Trainer`, which has no event before it evaluates, saves, clips or takes a batch."""
 
+import inspect
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -64,8 +65,7 @@ def patch_trainer(attachment: Attachment, call: TrainingCall) -> None:
         for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
             attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
         if attachment.site:
-            counting = partial(_count_site_tokens, attachment.site, trainer.get_batch_samples)
-            attachment.replace(trainer, "get_batch_samples", counting)
+            attachment.intercept(trainer, "get_batch_samples", partial(_count_site_tokens, attachment.site))
         elif replica.rank == 0:
             logger.info("Training ignores average_tokens_across_devices, which would communicate in every step.")
 
@@ -156,14 +156,15 @@ class TrainerSite:
         setattr(trainer, LAST_LOGGED_STEP, getattr(trainer, LAST_LOGGED_STEP, 0) + steps)
         trainer.control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
 
-    def _run_or_skip_epoch(self, run_epoch: Any, **arguments: Any) -> None:
+    def _run_or_skip_epoch(self, run_epoch: Any, *args: Any, **kwargs: Any) -> None:
+        arguments = dict(zip(inspect.signature(run_epoch).parameters, args, strict=False)) | kwargs
         trainer = self._trainer
         reached = self._attachment.replica.steps
         end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"]
         if not (trainer.state.global_step < end <= reached or reached >= trainer.state.max_steps):
             for shuffler in self._shufflers:
                 shuffler.shuffle(arguments["epoch"])
-            run_epoch(**arguments)
+            run_epoch(*args, **kwargs)
             return
         self._skip(min(end, reached) - trainer.state.global_step)
         if trainer.control.should_training_stop:  # The last evaluation and checkpoint are still due.
@@ -239,13 +240,13 @@ class TrainerSite:
         self._examples = output.num_samples if self._is_evaluating else None
         return output
 
-    def _log_means(self, log: Any, metrics: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Log `metrics`. Those of an evaluation are first averaged in place, since the trainer goes on to use them."""
+    def _log_means(self, log: Any, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Call `log`. An evaluation's `logs` are first averaged in place, since the trainer goes on to use them."""
         if self._examples is not None:
-            numbers = {name: float(x) for name, x in metrics.items() if _is_number(x) and not name.endswith(_TIMES)}
-            metrics.update(self._job.average(numbers, self._examples))
+            numbers = {name: float(x) for name, x in logs.items() if _is_number(x) and not name.endswith(_TIMES)}
+            logs.update(self._job.average(numbers, self._examples))
             self._examples = None
-        log(metrics, *args, **kwargs)
+        log(logs, *args, **kwargs)
 
     def _agree_on_best(self) -> None:
         """Have all sites load the same checkpoint, although some may have missed the best."""
