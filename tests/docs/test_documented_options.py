@@ -55,6 +55,7 @@ class Custom(Averaging):
     top_k: int = 8
     warm: bool = True
     seed: int = 0
+    backup: int = 0
     layers: int = option(1, flag="depth")
 
 

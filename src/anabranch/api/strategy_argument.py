@@ -12,7 +12,8 @@ from anabranch.api.options import build_fit_config, describe_strategy
 from anabranch.errors import EntryPoint, UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.registry.catalogue import CATALOGUE, UserStrategy, check_is_strategy
-from anabranch.strategies.registry.declaration import has_default_rule, rule_of
+from anabranch.strategies.registry.declaration import FIELD_PREFIX, has_default_rule, rule_of
+from anabranch.strategies.registry.field_names import select_yielding_flags
 from anabranch.strategies.registry.parser import (
     ParsedStrategy,
     StrategyLike,
@@ -26,6 +27,7 @@ from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.command_line import ArgumentError
+from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps", "epochs", "steps")
@@ -84,6 +86,7 @@ def configure_fit(
         values = to_run_options(parsed) | _parse_training_options(parsed)
         for name in (name for name in values if options.get(name) is not None):
             raise UsageError(f"{flag(name)} is set both as an argument and in '{parsed.label}'. Remove one of them.")
+    _report_unset_fields(parsed, values, options)
     custom = {name: values.pop(name) for name in list(values) if name not in GROUP_OF}
     options = {**options, **values, "custom_options": custom}
     named = {"model", "strategy", *values, *(name for name, x in options.items() if _is_set(x))}
@@ -93,6 +96,23 @@ def configure_fit(
     name = DEFAULT_STRATEGY if strategy is DEFAULT_STRATEGY else parsed.name
     described = describe_strategy(name if inputs.strategy is None else inputs.strategy)
     return build_fit_config(inputs, {**options, **described}), inputs
+
+
+def _report_unset_fields(strategy: ParsedStrategy, values: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+    """Point out the `options` of `fit` that have the name of a field, unless the strategy's `values` set that."""
+    for name, field in select_yielding_flags(strategy.capabilities.custom_fields).items():
+        value = options.get(to_stored_name(name))
+        if (
+            name not in TRAINING_FLAGS
+            or FIELD_PREFIX + name in values
+            or not (_is_set(value) and field.can_hold(value))
+        ):
+            continue
+        if value != Config()[to_stored_name(name)]:
+            notice(
+                f"{name} is an argument of fit, and does not set the field '{field.option.name}' of {strategy.name}. "
+                f"For that, pass a pair such as strategy=(..., {{{name!r}: {value!r}}})."
+            )
 
 
 def _is_set(value: object) -> bool:

@@ -19,7 +19,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.ddp_sites import DDPSite, connect_all_sites, describe_sites, find_site
-from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, is_strategy_field, list_options
+from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.integrations.spread.connection import open_spread_session
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.plan import LoopPlan
@@ -63,7 +63,7 @@ class Settings:
                 "example, SpreadCallback('diloco', every=100)."
             )
         for name in sorted(set(self.options) & {*LOOP_ARGUMENTS} - {"agree"}):
-            if not (isinstance(self.options[name], LoopPlan) or is_strategy_field(strategy, name)):
+            if not isinstance(self.options[name], LoopPlan):
                 raise UsageError(
                     f"SpreadCallback takes no {name}, because the trainer is in charge of that. Remove it."
                 )

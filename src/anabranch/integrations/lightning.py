@@ -20,8 +20,8 @@ from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Setti
 from anabranch.integrations.compat import find_averaged_model
 from anabranch.integrations.joined import JoinedTrainer
 from anabranch.integrations.lightning_site import LightningSite, measure_length
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
-from anabranch.integrations.spread.interface import Spread
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
+from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.notices import notice
 
@@ -58,6 +58,7 @@ class SpreadCallback(Callback):
         >>> lightning.Trainer(devices=2, callbacks=callbacks).fit(module, loader)  # doctest: +SKIP
     """
 
+    @yielding_to_fields(spread)
     def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None

@@ -20,8 +20,8 @@ from anabranch.integrations.compat import (
     RUN_EPOCH,
 )
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
-from anabranch.integrations.spread.interface import Spread
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
+from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.integrations.trainer_patches import TrainerSite, TrainingCall, get_state_path, patch_trainer
 from anabranch.strategies.registry.parser import StrategyLike
 
@@ -54,6 +54,7 @@ class SpreadCallback(TrainerCallback):
         >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
     """
 
+    @yielding_to_fields(spread)
     def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None

@@ -8,6 +8,7 @@ still differ, and the caller rejects them.
 import math
 import operator
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -170,6 +171,21 @@ def keep_later_changes(directory: RunDirectory, requested: Config) -> Config:
     return requested.with_options(**{name: stored[name] for name in names})
 
 
+def _rename_fields(stored: Config, requested: Config) -> Config:
+    """Return `stored` with the fields of a user's strategy under their names in `requested`.
+
+    They differ if an option has taken a field's name since the run started.
+    """
+    if not stored.parallel.custom_options:
+        return stored
+    names: dict[str, str] = {}
+    current = dict(requested.parallel.custom_options or ())
+    for name in requested.parallel.explicit_strategy_options():
+        for takes in (each.takes for each in requested.all_capabilities if name in each.takes):
+            names |= {other: name for other, field in takes.items() if field == takes[name] and other not in current}
+    return replace(stored, parallel=stored.parallel.rename_custom_options(names))
+
+
 def check_same_settings(
     directory: RunDirectory, requested: Config, stored: Config | None = None, *, may_change: bool = False
 ) -> None:
@@ -178,7 +194,7 @@ def check_same_settings(
     `stored` holds the original settings, and defaults to the run's `config.toml`. With `may_change`, the options of
     `list_changeable` may differ.
     """
-    stored = stored or directory.read_config()
+    stored = _rename_fields(stored or directory.read_config(), requested)
     fixed = [name for name, terms in OPTION_DECLARATIONS.items() if not terms.resumable]
     equivalences: dict[str, Callable[[Any, Any], bool]] = {
         "data": _is_same_data,

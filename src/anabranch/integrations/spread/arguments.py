@@ -1,36 +1,95 @@
 """Validation of the arguments of `spread`."""
 
+import inspect
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, cast
+from functools import wraps
+from pkgutil import resolve_name
+from typing import Any, TypeVar, cast
 
 from torch import nn
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.compression import NONE
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
 from anabranch.optim.stored import is_plain_value
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import AUTO, SIGNED_RULE, capabilities_of, declared_flags, rule_of
+from anabranch.strategies.registry.declaration import (
+    AUTO,
+    FIELD_PREFIX,
+    SIGNED_RULE,
+    capabilities_of,
+    declared_flags,
+    rule_of,
+)
+from anabranch.strategies.registry.field_names import PRIOR_KEYWORDS, report_yielded
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, split_keywords
 from anabranch.utils.fields import DefaultStr
+from anabranch.utils.imports import is_import_path
+from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
 DEFAULT_STRATEGY = DefaultStr("allreduce")
 """The default of `spread` and the callbacks. Unlike an explicit "allreduce", it yields to "auto" for sites."""
 
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-def is_strategy_field(strategy: object, name: str) -> bool:
-    """Return whether `strategy` is a user's class with the option `name`, which then keeps that keyword."""
-    kind = split_keywords(strategy)[0]
-    return isinstance(kind, type) and is_dataclass(kind) and name in {each.name for each in fields(kind)}
+def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
+    """Return a decorator for a function with a `strategy`, whose keywords then yield to the fields of a user's class.
+
+    Such a keyword arrives among the function's `**options`, as `strategy_NAME`. `receivers` are the functions to which
+    it passes those options on, and whose keywords yield too. `field_names.py` has the rule.
+    """
+
+    def decorate(function: F) -> F:
+        signature = inspect.signature(function)
+        names = set(signature.parameters).union(*(inspect.signature(each).parameters for each in receivers))
+
+        @wraps(function)
+        def call(*args: Any, **keywords: Any) -> Any:
+            strategy = signature.bind_partial(*args, **keywords).arguments.get("strategy")
+            with using_python_option_names():
+                for name in _find_field_keywords(strategy, keywords, names - PRIOR_KEYWORDS):
+                    keywords[FIELD_PREFIX + name] = keywords.pop(name)
+            return function(*args, **keywords)
+
+        return cast(F, call)
+
+    return decorate
+
+
+def _find_field_keywords(strategy: Any, keywords: Mapping[str, Any], yielding: Collection[str]) -> list[str]:
+    """Return those of the `yielding` names among `keywords` that set a field of `strategy`."""
+    passed = [name for name in keywords if name in yielding]
+    if not (passed and isinstance(split_keywords(strategy)[0], str | type)):
+        return []
+    parsed = parse_strategy(strategy)
+    if not (parsed.user_strategy or is_import_path(parsed.name)):
+        return []
+    settable = {field.flag: field for field in parsed.capabilities.custom_fields}
+    factory: Any = parsed.user_strategy or resolve_name(parsed.name)
+    parameters = inspect.signature(factory).parameters
+    names = []
+    for name in passed:
+        if name in parsed.options or FIELD_PREFIX + name in (*parsed.options, *keywords):
+            continue
+        if name in settable and settable[name].can_hold(keywords[name]):
+            names.append(name)
+            if parsed.user_strategy is None:  # Release 0.5 yielded only to a class, so a program may mean the option.
+                report_yielded(name, is_flag=False)
+        elif name in parameters and keywords[name] is not None:
+            notice(
+                f"{name} is an argument of Anabranch here, and does not set the field '{name}' of {parsed.name}. For "
+                "that, pass a strategy object."
+            )
+    return names
 
 
 def list_options(strategy: Any) -> dict[str, object]:

@@ -22,9 +22,9 @@ from anabranch.integrations.spread.arguments import (
     check_examples,
     check_optimizers,
     group_parameters,
-    is_strategy_field,
     resolve_strategy,
     with_optimizer_name,
+    yielding_to_fields,
 )
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
 from anabranch.integrations.spread.handle import STATE_FORMAT as STATE_FORMAT
@@ -53,6 +53,7 @@ _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickle
 
 
 @with_default_modes
+@yielding_to_fields()
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
@@ -181,7 +182,6 @@ def spread(
         min_sites = options.pop("min_replicas")
         loop = {"steps": steps, "scheduler": scheduler, "out": out, "backup": backup, "agree": agree}
         loop = {name: value for name, value in loop.items() if value is not None}
-        options |= {name: loop.pop(name) for name in list(loop) if is_strategy_field(strategy, name)}
         if store is not None and join is not None:
             raise UsageError("join and store are two names of one argument. Remove one of them.")
         store = join if store is None else store

@@ -169,11 +169,15 @@ class CustomField:
     members: tuple[Any, ...]
     required: bool
 
+    def can_hold(self, value: Any) -> bool:
+        """Return whether `value` has the field's type."""
+        return any(_is_member(value, member) for member in self.members)
+
     def convert(self, value: Any, name: str) -> Any:
         """Return the field's value for the `value` of the option `name`, after checking its type and range."""
         if None in self.members and value in (None, NONE_TEXT):
             return None
-        if not any(_is_member(value, member) for member in self.members):
+        if not self.can_hold(value):
             expected = " or ".join(_TYPE_NAMES.get(member, repr(member)) for member in self.members)
             raise UsageError(f"{flag(name)} must be {expected}, not {value!r}.")
         if isinstance(value, int | float) and str(self.option.range) and value not in self.option.range:

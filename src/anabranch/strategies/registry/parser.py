@@ -6,7 +6,7 @@ dict of keywords. The options and their types come from the fields that the stra
 
 import re
 import reprlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -30,6 +30,7 @@ from anabranch.strategies.registry.catalogue import (
     unsupported_option,
 )
 from anabranch.strategies.registry.declaration import FIELD_PREFIX, Capabilities, CustomField
+from anabranch.strategies.registry.field_names import report_yielded, select_yielding_flags
 from anabranch.utils.fields import Option
 from anabranch.utils.option_names import to_standard_name, to_standard_value, to_stored_name, to_stored_value
 from anabranch.utils.platforms import split_arguments
@@ -109,7 +110,7 @@ def parse_strategy(
     Args:
         argument: The strategy in any form.
         keywords: More options of the strategy, by their stored names. Its constructor gets their values unchanged.
-        reserved: The caller's own options. In a text, a user's field of such a name needs the prefix --strategy-.
+        reserved: The caller's own options. In a text, `field_names.py` decides between these and a user's fields.
 
     Raises:
         UsageError: The strategy is unknown, or an option is set twice or has an invalid value.
@@ -128,8 +129,9 @@ def parse_strategy(
         capabilities = inspect_strategy(kind if paired or keywords else strategy)
     fields, text = _list_fields(capabilities), " ".join([written, *words])
     unreserved = {key: x for key, x in fields.items() if not (key in reserved and x in capabilities.custom_fields)}
+    contested = [field for field in capabilities.custom_fields if field.flag in reserved]
     try:
-        options, others = _read_words(words, unreserved)
+        options, others = _read_words(prefix_field_flags(words, contested, reserved), unreserved)
     except UsageError as error:
         raise UsageError(f"Cannot parse the strategy '{text}'. {error.marked}") from None
     added: list[tuple[str, Any]] = []
@@ -155,6 +157,43 @@ def parse_strategy(
             "it to the constructor, as in DiLoCo(every=100), or pass the class instead of an object."
         )
     return ParsedStrategy(name, user_strategy, options, tuple(others), tuple(words), " ".join([written, *words]))
+
+
+def prefix_field_flags(words: Sequence[str], fields: Iterable[CustomField], reported: Collection[str]) -> list[str]:
+    """Return the command-line `words` with the prefix --strategy- on each flag that yields to one of the `fields`.
+
+    The flags among `reported` get a notice.
+    """
+    passed = {word[2:].partition("=")[0].replace("-", "_") for word in words if word.startswith("--")}
+    unset = {
+        name: field
+        for name, field in select_yielding_flags(fields).items()
+        if not passed & {FIELD_PREFIX + name, f"no_{FIELD_PREFIX}{name}"}
+    }
+    prefixed = list(words)
+    for index, word in enumerate(words):
+        typed, equals, attached = word.partition("=")
+        spelled = typed[2:].replace("-", "_") if typed.startswith("--") else ""
+        name = spelled if spelled in unset else spelled.removeprefix("no_")
+        if name not in unset:
+            continue
+        members = unset[name].members
+        texts = [attached] if equals else words[index + 1 : index + 2]
+        is_switch = set(members) - {None} == {bool} and not equals
+        if is_switch or (name == spelled and texts and _is_value(texts[0], name, members)):
+            negation = spelled.removesuffix(name)
+            prefixed[index] = f"--{negation}{FIELD_PREFIX}{name}".replace("_", "-") + equals + attached
+            if name in reported:
+                report_yielded(name, is_flag=True)
+    return prefixed
+
+
+def _is_value(text: str, name: str, members: Sequence[Any]) -> bool:
+    try:
+        _read_value(text, name, members)
+    except UsageError:
+        return False
+    return not text.startswith("--")
 
 
 def split_keywords(argument: Any) -> tuple[Any, Mapping[str, Any]]:

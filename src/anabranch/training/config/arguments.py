@@ -19,7 +19,13 @@ from anabranch.data.sources import SOURCES
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.registry.catalogue import UserStrategy, find, inspect_strategy
 from anabranch.strategies.registry.declaration import FIELD_PREFIX, NONE_TEXT, CustomField
-from anabranch.strategies.registry.parser import SERVER_OPTIONS, ParsedStrategy, parse_strategy, to_option_arguments
+from anabranch.strategies.registry.parser import (
+    SERVER_OPTIONS,
+    ParsedStrategy,
+    parse_strategy,
+    prefix_field_flags,
+    to_option_arguments,
+)
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import StrategyOptions
 from anabranch.training.config.resolution import with_default_scale
@@ -146,9 +152,9 @@ _RESERVED_FLAGS = (
     )
     - _STRATEGY_FIRST_FLAGS
 )
-"""The names that a field of a user's strategy cannot have as its flag. They are the same in every command."""
+"""The names under which a run cannot store a field of a user's strategy. They are the same in every command."""
 TRAINING_FLAGS = _RESERVED_FLAGS - {*get_type_hints(StrategyOptions)}
-"""The options that keep their meaning after the name of a user's strategy, where `fit` and `compare` allow them."""
+"""The options that may follow the name of a user's strategy, where `fit` and `compare` allow them."""
 
 
 _INHERITED_WITH_WEIGHTS = ("model", "activation", "tokenizer")
@@ -169,12 +175,19 @@ def parse(
     `base` replaces the standard defaults. The fields of a strategy `module:Class`, or of `strategy_class`, are options
     too. If `takes_data` is true, a positional argument is the value of --data.
     """
-    arguments = _expand_strategy(standardize_arguments(arguments))
+    arguments = _expand_strategy(arguments)
     defaults = _load_defaults(arguments, base or Config())
     strategies = _find_custom_strategies(arguments, defaults)
     taken = {f.name for f in dataclasses.fields(kind)} - _STRATEGY_FIRST_FLAGS  # such as --budget of compare
     owners: list[str | UserStrategy] = [*strategies, *([strategy_class] if strategy_class else [])]
-    flags = {name: field for each in owners for name, field in find_custom_flags(each).items() if name not in taken}
+    fields = {name: field for each in owners for name, field in _name_fields(each).items()}
+    flags = {name: field for name, field in fields.items() if name not in GROUP_OF and name not in taken}
+    prefixed = [field for name, field in flags.items() if name != field.flag]
+    arguments = standardize_arguments(prefix_field_flags(arguments, prefixed, TRAINING_FLAGS))
+    # An earlier release stored a field under another name, if the option of that name did not exist yet.
+    spellings = {old: name for name, field in fields.items() for old in (field.flag, FIELD_PREFIX + field.flag)}
+    names = {old: name for old, name in spellings.items() if old not in flags}
+    defaults = dataclasses.replace(defaults, parallel=defaults.parallel.rename_custom_options(names))
     extended = _add_custom_flags(kind, flags) if flags else kind
     default = extended(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
     if "--help" not in arguments:
@@ -207,7 +220,8 @@ def _expand_strategy(arguments: Sequence[str]) -> list[str]:
         parsed = parse_strategy(text)
         parsed.reject_others()
         expanded.append(prefix + parsed.name)
-        passed = {x[2:].partition("=")[0].replace("-", "_") for x in arguments if x.startswith("--")}
+        standard = standardize_arguments(arguments)
+        passed = {x[2:].partition("=")[0].replace("-", "_") for x in standard if x.startswith("--")}
         for name, value in to_run_options(parsed).items():
             if passed & {to_standard_name(name), f"no_{name}"}:
                 raise UsageError(f"{flag(name)} is set both as an argument and in '{text}'. Remove one of them.")
@@ -234,7 +248,8 @@ def find_custom_flags(strategy: str | UserStrategy) -> dict[str, CustomField]:
     """Return the fields of `strategy` that get a flag of their own, by the name of that flag.
 
     A field shares the flag of a built-in strategy, such as --every, if that flag accepts all of its values. If its name
-    is taken in any other way, its flag gets a prefix, as in --strategy-momentum.
+    is taken in any other way, its flag gets a prefix, as in --strategy-momentum. `prefix_field_flags` adds that
+    prefix for the user if the name's option yields to the field.
     """
     return {name: field for name, field in _name_fields(strategy).items() if name not in GROUP_OF}
 

@@ -282,6 +282,13 @@ class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of t
         merged = {**dict(self.custom_options or ()), **options}
         return replace(self, custom_options=tuple(sorted(merged.items())) or None)
 
+    def rename_custom_options(self, names: Mapping[str, str]) -> "ParallelOptions":
+        """Return a copy in which the options of the user's strategy have new `names`, which may be built-in flags."""
+        declared = {f.name for f in fields(StrategyOptions)}  # type: ignore[arg-type] # It is a dataclass at run time.
+        custom = {names.get(name, name): value for name, value in self.custom_options or ()}
+        built_in = {name: custom.pop(name) for name in set(names.values()) & custom.keys() & declared}
+        return replace(self, custom_options=None, **built_in).with_custom_options(custom)
+
     def explicit_strategy_options(self) -> dict[str, Any]:
         """Return the strategy options that have been set, by option name."""
         declared = fields(StrategyOptions)  # type: ignore[arg-type] # It is a dataclass at run time.
