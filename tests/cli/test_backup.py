@@ -96,6 +96,36 @@ def test_mistake_is_named_before_anything_is_written(command, message, capsys, m
     assert not list(Path().glob("run*"))
 
 
+def test_refused_download_is_removed_so_that_another_address_works(capsys):
+    assert run(f"{TRAIN} --out first --backup bucket") == 0
+    other = f"{TRAIN} --model mlp:64-8-10 --out second"
+    assert run(f"{other} --backup bucket") == 2
+    assert "only --backup must change" in " ".join(capsys.readouterr().err.split())
+    assert run(f"{other} --backup elsewhere") == 0
+    assert run(f"{other} --out first --backup bucket") == 2
+    assert hash_weights("first") != hash_weights("second")
+
+
+@pytest.mark.parametrize("is_stored_as_typed", [False, True])
+def test_resume_from_another_folder_keeps_the_address(is_stored_as_typed, monkeypatch, tmp_path):
+    assert run(f"{TRAIN} --out runs/a --backup disk/job") == 0
+    folder = RunDirectory(tmp_path / "runs/a")
+    if is_stored_as_typed:  # by release 0.5
+        folder.write_config(folder.read_config().with_options(backup="disk/job"))
+    Path("elsewhere").mkdir()
+    monkeypatch.chdir("elsewhere")
+    assert run("train --resume ../runs/a --max-steps 40") == 0
+    assert Bucket("../disk/job/run").read_last_upload().step == 40
+    assert folder.read_config().run.backup == str(tmp_path / "disk/job")
+    assert not list(Path().iterdir())
+
+
+def test_repeated_call_says_that_it_trains_nothing(capsys):
+    for says_so in (False, True):
+        anabranch.fit("mlp", "digits", epochs=1, out="run", backup="bucket")
+        assert ("had already finished" in "".join(capsys.readouterr())) == says_so
+
+
 def write_tokenizer(text):
     import tokenizers
     import transformers
