@@ -118,7 +118,7 @@ class Admission:
     def adopt(self, job: Job, *, has_contributed: bool) -> None:
         """Record that the site holds the state of `job`, by a round to which it `has_contributed` or by a transfer."""
         self._position = job.position
-        self.recovery.record(job)
+        self.recovery.record(job, has_contributed=has_contributed)
         if job.attempt:  # A replayed round brings only its position.
             self._origin = job.origin
         self._has_contributed |= has_contributed

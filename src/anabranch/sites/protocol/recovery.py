@@ -21,7 +21,7 @@ class Recovery:
         client: Its connection to the coordinator.
 
     Attributes:
-        is_saved: Whether that state comes from a checkpoint, and has had no round since.
+        is_saved: Whether that state comes from a checkpoint, and its sites may still be returning.
     """
 
     def __init__(self, settings: SiteSettings, client: JobClient) -> None:
@@ -29,6 +29,7 @@ class Recovery:
         self._client = client
         self._sites = {name: list(data) for name, data in settings.history.sites.items()}
         self.is_saved = bool(self._sites)
+        self._has_had_round = False
         history = settings.history
         client.update_status(data=list(history.data) or None, is_new=(history.is_new and settings.may_start) or None)
 
@@ -41,11 +42,15 @@ class Recovery:
         """Return the data of those sites by their names, for `SiteHistory.sites` after a restart."""
         return dict(self._sites)
 
-    def record(self, job: Job) -> None:
+    def record(self, job: Job, *, has_contributed: bool) -> None:
         """Note the sites of the last round of `job`, whose state this site now holds."""
-        if job.last:
-            self.is_saved = False
-            self._sites = {get_name(site): self._find_data(site) for site in job.last.weights}
+        if job.last is None:
+            return
+        sites = {get_name(site): self._find_data(site) for site in job.last.weights}
+        # A checkpoint from within a round first completes that, before any site without one can join.
+        self.is_saved &= has_contributed and not (self._has_had_round or self._sites.keys() <= sites.keys())
+        self._has_had_round = True
+        self._sites = self._sites | sites if self.is_saved else sites
 
     def find_other_data(self, sites: Iterable[str]) -> str | None:
         """Return why the saved state does not fit these `sites`, or None. The reason is "" until it is known."""
