@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.sites import Membership
+from anabranch.strategies.sync.job_steps import JobSteps
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -187,7 +188,11 @@ def let_others_wait(monkeypatch):
     monkeypatch.setattr(Membership, "find_due_step", lambda _: next(due_steps))
 
 
-@pytest.mark.parametrize("skip", [let_others_wait])
+def override_is_skipped(monkeypatch):
+    monkeypatch.setattr(JobSteps, "is_skipped", lambda _, steps: steps % 3 != 0)
+
+
+@pytest.mark.parametrize("skip", [let_others_wait, override_is_skipped])
 @pytest.mark.parametrize(
     ("run", "batches", "evaluations"),
     [

@@ -43,6 +43,7 @@ from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import project_values
 from anabranch.strategies.sync.elastic_group import ElasticGroup, TaskPlace, list_buffers
+from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JOINT_ERRORS, make_joint
 from anabranch.strategies.sync.model_meaning import describe_meaning
 from anabranch.strategies.sync.opening import open_site
@@ -139,6 +140,7 @@ class SiteRun:
     display: Display
     undo: ExitStack = field(default_factory=ExitStack)
     _membership: Membership | None = field(default=None, init=False)
+    _steps: JobSteps = field(init=False)
     _model: nn.Module = field(init=False)
     _phases: Sequence[JobPhase] = field(init=False)
     _received: TaskState | None = field(default=None, init=False)  # the state from which the next task continues
@@ -196,8 +198,10 @@ class SiteRun:
         if len(self._phases) > 1:
             membership.report_task(name)
         with ExitStack() as undo:
-            batch = task.shard.batch_size
-            sites = ElasticGroup(membership, partial(list_buffers, network), undo, len(task.shard), batch, network)
+            self._steps.batch = task.shard.batch_size
+            sites = ElasticGroup(
+                membership, self._steps, partial(list_buffers, network), undo, len(task.shard), network
+            )
             sites.place = self._find_place(number)
             sites.on_start = start
             journal.store_job(partial(_describe_job, sites))
@@ -296,7 +300,8 @@ class SiteRun:
         if uploader:
             journal.add_callback(_BackupTakeover(uploader))
         journal.add_callback(_ProgressReporter(membership.progress, self.display.tokens))
-        membership.progress.report_length(total_steps)
+        self._steps = JobSteps(membership)
+        self._steps.set_length(total_steps)
         return membership
 
     def _record_link(self, sites: ElasticGroup, seconds: float, earlier: LinkUsage, waited_earlier: float) -> None:

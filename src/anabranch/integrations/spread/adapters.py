@@ -320,7 +320,8 @@ class UserLoopTask(Task):
     def _has_next_step(self) -> bool:
         if self.sites and not self._loop.finishing:
             self.sites.confirm_entry()
-        if not (self._loop.finishing or (self.sites and self.sites.skips_step())):
+            self.sites.catch_up()
+        if not (self._loop.finishing or (self.sites and self.sites.steps.is_skipped(self.steps))):
             _wait_for_loop()
         return not self._loop.finishing
 

@@ -47,6 +47,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.model_meaning import describe_meaning
 from anabranch.strategies.sync.opening import CommonLaunch, open_site
 from anabranch.strategies.sync.shared_settings import (
@@ -258,9 +259,9 @@ class ElasticOptions:
         )
 
     def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
-        membership.progress.report_length(self.plan.steps or None, self.plan.epoch_steps, is_offer=self.plan.is_offer)
-        sizes = (self.examples or 1, self.examples_per_step or 0)
-        group = ElasticGroup(membership, lambda: list_buffers(module), undo, *sizes, module)
+        steps = JobSteps(membership, self.examples_per_step or 0)
+        steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
+        group = ElasticGroup(membership, steps, lambda: list_buffers(module), undo, self.examples or 1, module)
         group.awaits_load = self.store is not None and membership.processes.any(self.plan.resumes)
         return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group)
 

@@ -168,13 +168,13 @@ class ManagedLoop:
             return longest, longest_epoch
         self.confirm_entry()
         with self._setup.guard():
-            return sites.membership.agree_on_length()
+            return sites.steps.agree_on_length()
 
     def set_length(self, steps: int, epoch_steps: int = 0) -> None:
         """Let training end after that many `steps`, or never for 0."""
         self._setup.events.total_steps = steps
         if sites := self._setup.elastic_group:
-            sites.membership.progress.report_length(steps or None, epoch_steps)
+            sites.steps.set_length(steps, epoch_steps)
         self._end_if_due()
 
     # The steps.
@@ -228,7 +228,7 @@ class ManagedLoop:
     def report_balance(self) -> None:
         """Print each site's share of a finished job that has a length, and the gain in throughput."""
         sites = self._setup.elastic_group
-        if not (sites and self._setup.events.total_steps and self.workers.process == 0):
+        if not (sites and sites.steps.length and self.workers.process == 0):
             return
         membership = sites.membership
         if membership.settings.initial_sites and membership.name != membership.members[0]:

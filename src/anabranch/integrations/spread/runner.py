@@ -465,8 +465,11 @@ class Runner:
         """After the user's optimizer step, run the strategy until it requests the next batch."""
         comm = self._replicas.comm
         shard_group = self._replicas.shard_group
-        if self._setup.elastic_group and self._setup.elastic_group.is_hurried(self.task.steps + 1):
-            self._step_kind = StepKind.EXCHANGE  # The steps up to the next round are skipped.
+        if sites := self._setup.elastic_group:
+            following = self.task.steps + 1
+            sites.steps.poll(following)
+            if sites.steps.is_skipped(following):  # The skipped steps may end a round, which needs the weights.
+                self._step_kind = StepKind.EXCHANGE
         is_exchange = self._step_kind is StepKind.EXCHANGE
         self._pull_for_step()
         self.edits.record_step()

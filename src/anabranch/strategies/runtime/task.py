@@ -301,7 +301,7 @@ class Task:
         self._log.steps += 1
         self._edits.forget()
         if self.sites:
-            self.sites.count_step(self.steps, is_skipped=True)
+            self.sites.end_step(is_skipped=True)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
         """Yield an iterator over this rank's batches for each epoch, until all ranks agree to stop.
@@ -378,7 +378,7 @@ class Task:
         self._log.steps += 1
         self._edits.forget()
         if self.sites:
-            self.sites.count_step(self.steps)
+            self.sites.end_step()
         labels, self._step_labels = self._step_labels, 0.0
         self._tally.add(step, self._diverged, labels)
         return step
@@ -702,7 +702,7 @@ class Task:
             get_untimed(comm).allreduce(vote := torch.tensor([int("on_epoch" in (self._hooks or ()))]), "max")
             self._shares_edits = bool(vote)
         if self.sites and self.sites.joint:
-            self.sites.skips_step()  # A newcomer that has caught up enters now, to take part in the decision.
+            self.sites.catch_up()  # A newcomer that has caught up enters now, to take part in the decision.
         with (
             self._doing("evaluates"),
             self._use_evaluation_weights(comm),

@@ -186,7 +186,7 @@ class _Merge:
 
     def _send(self, turn: _Turn) -> None:
         if self._task.sites and turn.fragments != self._turn.fragments:
-            self._task.sites.forget_fragments()
+            self._task.sites.steps.forget_fragments()
         self._turn = turn
         self._stored_turn.copy_(torch.tensor(turn, device="cpu"))
         part = self._part

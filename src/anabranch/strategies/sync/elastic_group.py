@@ -39,7 +39,6 @@ from anabranch.sites import (
     Route,
     SiteProcesses,
     State,
-    StepClock,
     hash_text,
 )
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
@@ -48,6 +47,7 @@ from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.strategies.sync.interruption import Interruption
+from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
 from anabranch.strategies.sync.last_bits import Correction, apply_corrections, find_corrections
 from anabranch.strategies.sync.site_mean import SiteMean
@@ -89,10 +89,10 @@ class ElasticGroup:
 
     Args:
         membership: The site's membership.
+        steps: The owner of its steps.
         get_buffers: Function that returns the module's buffers, which a newcomer gets and the last round shares.
         undo: Receives the callbacks that close connections.
         examples: This site's number of training examples, for `weight_by_examples`.
-        batch: The number of examples in each of its steps, or 0 if that is not known.
         module: The module whose batch-norm statistics are pooled.
 
     Attributes:
@@ -112,13 +112,14 @@ class ElasticGroup:
     def __init__(
         self,
         membership: Membership,
+        steps: JobSteps,
         get_buffers: Callable[[], Sequence[Tensor]],
         undo: ExitStack,
         examples: int = 1,
-        batch: int = 0,
         module: torch.nn.Module | None = None,
     ) -> None:
         self.membership = membership
+        self.steps = steps
         self.examples = examples
         self.learning_rate = 0.0
         self.choice = ""
@@ -130,7 +131,6 @@ class ElasticGroup:
         self._trains_in_training_mode = False
         self.statistics = SiteStatistics(self._module)
         membership.activity.find_activity = self._find_activity
-        self._batch = batch
         self._get_buffers = get_buffers
         self._undo = undo
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
@@ -171,9 +171,7 @@ class ElasticGroup:
         self._roles = roles
         self.interruption = Interruption(task, roles)
         self._spans = list[range]()
-        self._due_step = 0
-        self._polled_step = task.steps
-        self._clock = StepClock(task.steps, lambda: self.membership.waited)
+        self.steps.begin_task(task.steps, self.place.offset)
         settings = self.membership.settings
         layout = Layout(shapes, settings.site, settings.site_rank)
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
@@ -203,10 +201,9 @@ class ElasticGroup:
         """
         if not (self.fixed or self.awaits_load):
             self._task.settle()
-            self.membership.report_step(self.place.offset + self._task.steps)
+            self.steps.report(self._task.steps)
             due_step = self.membership.enter(self._export, may_load=may_load, is_in_round=self.interruption.must_repeat)
-            self._due_step = due_step - self.place.offset
-            self._clock.restart()
+            self.steps.start(due_step)
             if not (self._task.steps or self.membership.is_following):
                 self.on_start()
 
@@ -225,27 +222,21 @@ class ElasticGroup:
         self._store_position()
         return self.fixed
 
-    def count_step(self, steps: int, *, is_skipped: bool = False) -> None:
-        """Show the others that training makes progress, and find out whether they wait for this site."""
-        self.membership.report_step(self.place.offset + steps, self._clock.count_step(is_skipped=is_skipped))
+    def end_step(self, *, is_skipped: bool = False) -> None:
+        """Count the step that the task has just taken or skipped. Collective."""
+        self.steps.count(self._task.steps, is_skipped=is_skipped)
         self._trains_in_training_mode = self._module.training
         if self.fixed:  # Each step is a round.
-            self._position[..., 1] = steps
-        elif not is_skipped:
-            self.is_hurried(steps)
+            self._position[..., 1] = self._task.steps
 
-    def is_hurried(self, steps: int) -> bool:
-        """Return whether the steps after that many are skipped, to end a round for which others wait. Collective."""
-        if steps != self._polled_step and not self.fixed:
-            self._polled_step = steps
-            self._due_step = self.membership.find_due_step() - self.place.offset
-        return steps < self._due_step
+    def catch_up(self) -> None:
+        """If the site follows the job after a transfer, wait for the next round to apply, or enter. Collective.
 
-    def skips_step(self) -> bool:
-        """Return whether the next step must be skipped, since the other sites are past it. Collective."""
-        if self.membership.is_following and self._task.steps >= self._due_step:
+        Raises:
+            Rejoined: The site has received another state meanwhile.
+        """
+        if self.membership.is_following and not self.steps.is_skipped(self._task.steps):
             self.enter(may_load=True)
-        return bool(self._task.steps < self._due_step)
 
     def admit(self, *, is_last_step: bool = False, may_stop: bool = False) -> None:
         """If a round has just ended, note its common weights, and let waiting sites join.
@@ -272,7 +263,7 @@ class ElasticGroup:
         assert self.joint is not None
 
         def gather(kind: str, values: Mapping[str, float]) -> Mapping[str, Mapping[str, float]]:
-            return self.membership.gather(kind, self.place.offset + self._task.steps, values, is_binding=True)
+            return self.membership.gather(kind, self.steps.to_job_step(self._task.steps), values, is_binding=True)
 
         return self.joint.decide(self._task, gather, mean, count, finish)
 
@@ -295,7 +286,7 @@ class ElasticGroup:
             corrections = [each for of_link in mesh.map(compare) for each in of_link] if mesh and mesh.layout else []
             return mesh.map(broadcast)[0] if mesh else values, corrections
 
-        arrival = Arrival(self.place.offset + self._task.steps, CLOSING, 1, task=self.place.number)
+        arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.place.number)
         size = sum(x.nbytes for x in values)
         sums = sum_weights(fragments, self._layout)
         sums = self._add_over_shards(*sums, is_by_position=True)
@@ -320,10 +311,6 @@ class ElasticGroup:
         [length] = self._add_over_shards(len(like))
         self._spans.append(range(start, start + round(length)))
         return self._spans[-1]
-
-    def forget_fragments(self) -> None:
-        """Note that the following rounds divide the weights in another way."""
-        self._clock.forget_fragments()
 
     def make_prompt_mean(self, like: Tensor, span: range, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
         """Return a mean with few round trips for an update such as `like`, of any `span` of the unsharded weights."""
@@ -355,13 +342,19 @@ class ElasticGroup:
         elif self._layout is None:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        share, step_seconds = self._clock.end_round(span, steps)
-        work = {"share": share, "batch": self._batch, "step_seconds": step_seconds, "rate": self.learning_rate}
-        work["total"] = total if abs(total) < _MAX_TOTAL else 0.0
-        work["task"] = self.place.number
-        phase = ENDING if self._is_ending and self.place.is_last else REGULAR
+        work = self.steps.end_round(span, steps)
         arrival = Arrival(
-            self.place.offset + steps, phase, weight if math.isfinite(square) else 0, norm, model_norm, **work
+            self.steps.to_job_step(steps),
+            ENDING if self._is_ending and self.place.is_last else REGULAR,
+            weight if math.isfinite(square) else 0,
+            norm,
+            model_norm,
+            share=work.share,
+            batch=work.batch,
+            step_seconds=work.step_seconds,
+            rate=self.learning_rate,
+            total=total if abs(total) < _MAX_TOTAL else 0.0,
+            task=self.place.number,
         )
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
         if span.start == 0:  # once in a period
@@ -432,7 +425,7 @@ class ElasticGroup:
         try:
             train()
         except Rejoined as rejoined:
-            return TaskState((), rejoined.steps - self.place.offset, self._merge(rejoined))
+            return TaskState((), self.steps.to_task_step(rejoined.steps), self._merge(rejoined))
         return None
 
     def find_position(self, tensors: Mapping[str, Tensor], steps: int) -> Tensor:
@@ -495,7 +488,7 @@ class ElasticGroup:
                 del replicated[name]
         buffers = {f"{_BUFFER}{number}": x for number, x in enumerate(self._get_buffers())}
         return State(
-            self.place.offset + state.steps,
+            self.steps.to_job_step(state.steps),
             {**replicated, **buffers, **self.place.context},
             self._find_spans(replicated),
         )

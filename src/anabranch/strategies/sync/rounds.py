@@ -46,7 +46,10 @@ class Rounds:
         for batch in batches:
             step = None
             number = task.steps // self.every if self.every else task.epoch
-            if (task.sites and task.sites.skips_step()) or (self.is_selected and not self.is_selected(number)):
+            if task.sites:
+                task.sites.catch_up()
+            is_behind = task.sites and task.sites.steps.is_skipped(task.steps)
+            if is_behind or (self.is_selected and not self.is_selected(number)):
                 task.skip()
                 self.optimizer.advance_step()  # all workers follow one schedule
             else:

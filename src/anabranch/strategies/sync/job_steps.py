@@ -1,0 +1,115 @@
+"""The steps of a job, as one site counts them: how many there are, which it has taken, and which it must skip."""
+
+from typing import NamedTuple
+
+from anabranch.sites import Membership, StepClock
+
+
+class Work(NamedTuple):
+    """What a site has done for a round.
+
+    Attributes:
+        share: The fraction of the round's steps that it has taken.
+        batch: The number of examples in each of them, or 0 if that is not known.
+        step_seconds: The median time of its recent steps.
+    """
+
+    share: float
+    batch: int
+    step_seconds: float
+
+
+class JobSteps:
+    """The owner of a site's steps, for as long as the site is connected.
+
+    A job's steps count through all of its tasks, such as the layers of a DBN. The methods take the steps of the
+    present task, and only the other sites see those of the job.
+
+    Args:
+        membership: The site's membership.
+        batch: The first value of that attribute.
+
+    Attributes:
+        batch: The number of examples in each step of the present task, or 0 if that is not known.
+        length: The step at which the job ends, or 0 if that is not known.
+    """
+
+    def __init__(self, membership: Membership, batch: int = 0) -> None:
+        self.batch = batch
+        self.length = 0
+        self._membership = membership
+        self.begin_task(0, 0)
+
+    # The length.
+
+    def set_length(self, steps: int, epoch_steps: int = 0, *, is_offer: bool = False) -> None:
+        """Publish the length of the job. A site must do so before it enters.
+
+        Args:
+            steps: The number of all steps, or 0 if that is not known.
+            epoch_steps: The number of those in an epoch of a trainer, or 0.
+            is_offer: Whether `agree_on_length` may yet choose another site's length.
+        """
+        self.length = steps
+        self._membership.progress.report_length(steps or None, epoch_steps, is_offer=is_offer)
+
+    def agree_on_length(self) -> tuple[int, int]:
+        """Return the steps of the job and of an epoch, from the offers of all sites. Collective."""
+        return self._membership.agree_on_length()
+
+    # The present task.
+
+    def begin_task(self, steps: int, offset: int) -> None:
+        """Count from now on for a task that has taken `steps` steps, and whose step 0 is the job's step `offset`."""
+        membership = self._membership
+        self._offset = offset
+        self._due_step = 0
+        self._polled_step = steps
+        self._clock = StepClock(steps, lambda: membership.waited)
+
+    def to_job_step(self, steps: int) -> int:
+        """Return the step of the job at which the task has taken `steps` steps."""
+        return self._offset + steps
+
+    def to_task_step(self, job_step: int) -> int:
+        """Return the steps that the task has taken at `job_step`."""
+        return job_step - self._offset
+
+    def report(self, steps: int) -> None:
+        """Tell the other sites where this one is, before it enters the job."""
+        self._membership.report_step(self.to_job_step(steps))
+
+    def start(self, due_job_step: int) -> None:
+        """Let the next step begin now that the site has entered. Those before `due_job_step` are skipped."""
+        self._due_step = self.to_task_step(due_job_step)
+        self._clock.restart()
+
+    # The steps.
+
+    def count(self, steps: int, *, is_skipped: bool = False) -> None:
+        """Count the step with which the task has reached `steps`, and show it to the other sites. Collective."""
+        seconds = self._clock.count_step(is_skipped=is_skipped)
+        self._membership.report_step(self.to_job_step(steps), seconds)
+        if not is_skipped:
+            self.poll(steps)
+
+    def poll(self, steps: int) -> None:
+        """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
+        if steps != self._polled_step and not self._membership.settings.is_fixed:
+            self._polled_step = steps
+            self._due_step = self.to_task_step(self._membership.find_due_step())
+
+    def is_skipped(self, steps: int) -> bool:
+        """Return whether the step that follows `steps` steps is skipped, because the other sites are past it."""
+        return steps < self._due_step
+
+    # The rounds.
+
+    def end_round(self, fragment: object, steps: int) -> Work:
+        """Return the work since the last round of `fragment`, whose next round begins after `steps` steps."""
+        share, step_seconds = self._clock.end_round(fragment, steps)
+        return Work(share, self.batch, step_seconds)
+
+    def forget_fragments(self) -> None:
+        """Note that the following rounds divide the weights in another way."""
+        self._clock.forget_fragments()
