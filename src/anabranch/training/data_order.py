@@ -17,6 +17,7 @@ from anabranch.data import sharding
 from anabranch.data.sharding import ComputedIndices, Indices
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Shard, TaskState
+from anabranch.strategies.runtime.shard import StepMap
 from anabranch.strategies.runtime.task_state import UNFINISHED
 from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.types import Batch
@@ -133,7 +134,7 @@ def continue_at_step(state: TaskState, shard: Shard, errors: list[float], *, has
 
     `errors` are those of the epochs so far, or with `has_evaluations` those of the evaluations.
     """
-    epochs, position = divmod(state.steps + follow_stages(shard, state).step_offset, shard.steps)
+    epochs, position = StepMap.for_shard(follow_stages(shard, state)).locate(state.steps)
     tensors = dict(state.tensors)
     tensors.pop(f"{UNFINISHED}epoch", None)
     if has_evaluations:

@@ -25,6 +25,7 @@ from anabranch.comm.base import (
 )
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
+from anabranch.strategies.runtime.shard import StepMap
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks, list_user_hooks
 from anabranch.training.callbacks.recorder import LogPrefix, Recorder
 from anabranch.training.callbacks.trackers import TensorBoardWriter, TimeLimit, Tracker
@@ -269,7 +270,9 @@ class RunJournal(NullJournal):
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
         state = self.restored(task) or TaskState()
-        offset = done * steps + state.position - state.steps if DATA_ORDER in state.tensors else 0
+        offset = (
+            StepMap.from_position(steps, state.steps, done, state.position).offset if DATA_ORDER in state.tensors else 0
+        )
         self._task = TaskInfo(task, epochs, steps, done, state.position, self._max_steps, offset)
         self._is_out_of_time = False
         self._polls, self._link_start = PollSchedule(), _read_link_meters(self._comm)

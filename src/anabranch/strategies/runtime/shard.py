@@ -40,6 +40,45 @@ def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) ->
     return sharding.assign_examples(total, rank, size, seed, computed=has_computed_order(rows))
 
 
+@dataclass(frozen=True)
+class StepMap:
+    """The conversion between a task's steps and positions in its data, which are epochs and batches within those.
+
+    Attributes:
+        epoch_steps: The number of batches in an epoch.
+        offset: The batches by which the position is ahead of the step, since the batch size has changed.
+    """
+
+    epoch_steps: int
+    offset: int = 0
+
+    @classmethod
+    def for_shard(cls, shard: "Shard") -> "StepMap":
+        """Return the map of `shard`. That of a user's own loop has no length, and gives epochs of no steps."""
+        return cls(getattr(shard, "steps", 0), getattr(shard, "step_offset", 0))
+
+    @classmethod
+    def from_position(cls, epoch_steps: int, steps: int, epochs: int, batches: int) -> "StepMap":
+        """Return the map in which `steps` steps end after `epochs` whole epochs and `batches` further batches."""
+        return cls(epoch_steps, epochs * epoch_steps + batches - steps)
+
+    def count_steps(self, epochs: int, batches: int = 0) -> int:
+        """Return the steps that end after `epochs` whole epochs and `batches` further batches."""
+        return epochs * self.epoch_steps + batches - self.offset
+
+    def count_batches(self, steps: int, epoch: int) -> int:
+        """Return the batches of `epoch` that `steps` steps have drawn. After its last, that is the epoch's length."""
+        return steps + self.offset - epoch * self.epoch_steps
+
+    def count_begun_epochs(self, steps: int) -> int:
+        """Return the epochs from which `steps` steps draw, of which the last may be incomplete."""
+        return -(-(steps + self.offset) // self.epoch_steps)
+
+    def locate(self, steps: int) -> tuple[int, int]:
+        """Return the epoch and the number of the batch that the step after `steps` steps draws."""
+        return divmod(steps + self.offset, self.epoch_steps)
+
+
 @with_deprecated_names()
 @dataclass(frozen=True)
 class Shard:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from anabranch.errors import UsageError
+from anabranch.strategies.runtime.shard import StepMap
 from anabranch.utils.signals import StopFlag
 
 
@@ -158,14 +159,16 @@ class BySteps:
     @property
     def steps(self) -> int:
         """Number of steps after which training ends at the latest."""
-        return min(
-            self.max_steps or sys.maxsize, (self.epochs or sys.maxsize) * self.steps_per_epoch - self.step_offset
-        )
+        return min(self.max_steps or sys.maxsize, self._step_map.count_steps(self.epochs or sys.maxsize))
 
     @property
     def limit(self) -> int:
         """Maximum number of epochs, of which the last may be incomplete."""
-        return -(-(self.steps + self.step_offset) // self.steps_per_epoch)
+        return self._step_map.count_begun_epochs(self.steps)
+
+    @property
+    def _step_map(self) -> StepMap:
+        return StepMap(self.steps_per_epoch, self.step_offset)
 
     def is_exhausted(self, epochs: int, steps: int) -> bool:
         """Return whether the finished `epochs` or `steps` have reached their limit."""

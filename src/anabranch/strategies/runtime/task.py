@@ -38,7 +38,7 @@ from anabranch.strategies.runtime.monitor import (
     get_hook,
 )
 from anabranch.strategies.runtime.roles import Role, TensorRoles
-from anabranch.strategies.runtime.shard import Shard
+from anabranch.strategies.runtime.shard import Shard, StepMap
 from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, Stopping
 from anabranch.strategies.runtime.task_state import (
     UNFINISHED,
@@ -123,10 +123,10 @@ class Task:
         make_optimizer: OptimizerBuilder | None = None,
         norm_mode: NormMode = "clipped",
     ) -> None:
-        self._step_offset: int = getattr(shard, "step_offset", 0)  # A user's own loop has no shard.
-        self._by_steps = (
-            stopping.with_epoch_length(shard.steps, self._step_offset) if isinstance(stopping, BySteps) else None
-        )
+        self._by_steps = None
+        if isinstance(stopping, BySteps):
+            step_map = StepMap.for_shard(shard)
+            self._by_steps = stopping.with_epoch_length(step_map.epoch_steps, step_map.offset)
         self.objective = objective
         self.shard = shard
         self.name = name
@@ -337,7 +337,7 @@ class Task:
         """Number of updates after which training ends at the latest, or 0 if a user's own loop does not say."""
         if self._by_steps:
             return self._by_steps.steps
-        return self.stopping.limit * getattr(self.shard, "steps", 0) - self._step_offset
+        return StepMap.for_shard(self.shard).count_steps(self.stopping.limit)
 
     def admit_sites(self) -> None:
         """Let waiting sites join. Call it where no update is half applied, soon after each round."""
@@ -350,7 +350,7 @@ class Task:
 
     @property
     def _is_after_epoch(self) -> bool:
-        return (self.steps + self._step_offset) % self.shard.steps == 0
+        return StepMap.for_shard(self.shard).locate(self.steps)[1] == 0
 
     def step(self, loss: float, batch: Batch) -> Step:
         """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.
@@ -599,7 +599,7 @@ class Task:
             self._save_at(comm, done, {**replaced, **marks})
 
     def _count_batches_done(self) -> int:
-        return self.steps + self._step_offset - self.epoch * self.shard.steps
+        return StepMap.for_shard(self.shard).count_batches(self.steps, self.epoch)
 
     def _stop_before_evaluation(self, comm: Communicator, unfinished: str) -> NoReturn:
         """Save and stop, so that a resumed task evaluates first. `unfinished` is "step" or "epoch"."""

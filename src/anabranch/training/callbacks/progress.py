@@ -12,6 +12,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRe
 from rich.text import Text
 
 from anabranch.strategies import Throughput
+from anabranch.strategies.runtime.shard import StepMap
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, TokenRates
 from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, format_count, format_throughput
@@ -192,12 +193,12 @@ class RateMeter:
 
 
 def _count_completed_steps(task: TaskInfo) -> int:
-    position = task.completed_epochs * task.steps_per_epoch + task.completed_steps
-    return min(position - task.step_offset, task.max_steps or sys.maxsize)
+    steps = StepMap(task.steps_per_epoch, task.step_offset).count_steps(task.completed_epochs, task.completed_steps)
+    return min(steps, task.max_steps or sys.maxsize)
 
 
 def _count_all_steps(task: TaskInfo) -> int:
-    return task.max_steps or task.max_epochs * task.steps_per_epoch - task.step_offset
+    return task.max_steps or StepMap(task.steps_per_epoch, task.step_offset).count_steps(task.max_epochs)
 
 
 def _format_position(task: TaskInfo, epochs: int, steps: int) -> str:
