@@ -270,9 +270,9 @@ class RunJournal(NullJournal):
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
         state = self.restored(task) or TaskState()
-        offset = (
-            StepMap.from_position(steps, state.steps, done, state.position).offset if DATA_ORDER in state.tensors else 0
-        )
+        offset = 0
+        if DATA_ORDER in state.tensors:
+            offset = StepMap.from_position(steps, state.steps, done, state.position).offset
         self._task = TaskInfo(task, epochs, steps, done, state.position, self._max_steps, offset)
         self._is_out_of_time = False
         self._polls, self._link_start = PollSchedule(), _read_link_meters(self._comm)

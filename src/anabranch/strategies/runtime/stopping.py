@@ -3,7 +3,7 @@
 import itertools
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -182,6 +182,25 @@ class BySteps:
 def _check_limit(limit: int) -> None:
     if limit < 1:
         raise UsageError(f"The number of epochs must be at least 1, but got {limit}.")
+
+
+Measure = Callable[[], tuple[float, float]]
+"""A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
+
+
+@dataclass(frozen=True)
+class ErrorMeasure:
+    """The way in which the error for a stopping criterion is measured.
+
+    Attributes:
+        measure: Function that computes it, or None to use the mean training loss.
+        finish: Function that converts the mean to the error, such as a square root for an RMS error.
+        quantity: Its name in messages.
+    """
+
+    measure: Measure | None
+    finish: Callable[[float], float]
+    quantity: str
 
 
 @dataclass

@@ -3,17 +3,17 @@
 A task is one phase of training.
 
 Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
-Synchronous ranks make it together after an epoch or between two batches, with a small allreduce, because a rank that
-left its loop alone would block the others. Asynchronous ranks (`passes`) delegate it to one rank: see
+Synchronous ranks make it together in `EpochLoop`. Asynchronous ranks (`passes`) delegate it to one rank: see
 `parameter_server`.
 """
 
 import itertools
-import math
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -27,7 +27,7 @@ from anabranch.optim.clipping import NormMode
 from anabranch.optim.user import OptimizerBuilder
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies.runtime.edits import IN_ASYNCHRONOUS_RUN, CallbackEdits
-from anabranch.strategies.runtime.evaluation_weights import EvaluationWeights, swap_weights
+from anabranch.strategies.runtime.evaluation_weights import EvaluationWeights
 from anabranch.strategies.runtime.monitor import (
     EpochReport,
     Monitor,
@@ -35,17 +35,15 @@ from anabranch.strategies.runtime.monitor import (
     ProgressCheck,
     TaskState,
     Throughput,
-    get_hook,
 )
 from anabranch.strategies.runtime.roles import Role, TensorRoles
 from anabranch.strategies.runtime.shard import Shard, StepMap
-from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, Stopping
+from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, ErrorMeasure, Stopping
+from anabranch.strategies.runtime.stopping import Measure as Measure
 from anabranch.strategies.runtime.task_state import (
-    UNFINISHED,
     CheckpointState,
     Intervals,
     Scope,
-    Snapshot,
     StreamPosition,
     Tally,
     norm_to_scalar,
@@ -54,21 +52,10 @@ from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
+    from anabranch.strategies.runtime.epoch_loop import EpochLoop
     from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
-_STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
-_NOT_BY_STEPS = (
-    "Training by steps requires a strategy that takes its batches from task.epochs(comm) and calls task.step once for "
-    "each, but this one does not. Train by epochs, or choose a strategy such as averaging."
-)
-
-Measure = Callable[[], tuple[float, float]]
-"""A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
-
-
-class _MeasureStopped(Exception):
-    """The news that a signal has ended the measurement of the error on some rank, before anything was recorded."""
 
 
 @with_deprecated_names(tell="report_throughput", succeed="load_failover_state")
@@ -137,9 +124,7 @@ class Task:
         self._monitor = monitor or NullJournal()
         # Polling and failover are optional: a monitor that only follows the protocol has neither.
         self._journal = monitor if isinstance(monitor, NullJournal) else NullJournal()
-        self._measure = measure
-        self._finish = finish
-        self._quantity = quantity
+        self._error = ErrorMeasure(measure, finish, quantity)
         self._watch = watch
         self._make_optimizer = make_optimizer
         self._ignores_optimizer = make_optimizer is not None
@@ -158,7 +143,6 @@ class Task:
         self._edits = CallbackEdits(objective, self._state.optimizers)
         on_step: Callable[[Step], None] = self._monitor.on_step
         self._hooks = self._journal.list_leader_hooks()
-        self._shares_edits: bool | None = False if self._hooks is None else None  # None until the ranks have voted
         if "on_step" in (self._hooks or ()):
             on_step = self._edits.watch_steps(on_step, self._log, shard.size)
         self._tally = Tally(on_step)
@@ -169,13 +153,6 @@ class Task:
         self._step_labels = 0.0
         if self._counted:
             self.keep("loss by labels", self._tally.by_labels)
-        self._position = self._restored.position
-        self._evaluated_at: int | None = None
-        self._last_loss = 0.0
-        self._has_drawn = False
-        self._is_final_saved = False
-        self._is_stepwise = False
-        self._unfinished = set(self._state.restored(UNFINISHED))
         self._journal.expect_steps(self._by_steps.steps if self._by_steps else None)
 
     @property
@@ -312,25 +289,33 @@ class Task:
         Raises:
             Interrupted: A rank received a stop signal. A checkpoint was written.
         """
-        if self.sites:
-            self.sites.enter()
-        self._is_stepwise = stepwise
-        while self._position or not self.is_done:  # if training ended in mid-epoch, the strategy must end that epoch
-            start, self._position = self._position, 0
-            self.objective.start_epoch(derive_seed(self._seed, self.epoch))
-            self.advance(self.epoch)
-            self._tally.start()
-            if start and "epoch" in self._unfinished:
-                self._state.restore_within_epoch(self._tally)
-                self._has_drawn = True
-            elif self._by_steps or (stepwise and self._journal.polls):
-                yield self._iter_batches(comm, start, stepwise=stepwise)
-            else:
-                yield self.shard.batches(self.epoch)
-            self._unfinished.clear()
-            self._end_epoch(comm)
-        if self.sites:
-            self.sites.end()
+        yield from self._epoch_loop.iter_epochs(comm, stepwise=stepwise)
+
+    @cached_property
+    def _epoch_loop(self) -> "EpochLoop":
+        from anabranch.strategies.runtime.epoch_loop import EpochLoop  # A user's own loop needs none of it.
+        from anabranch.strategies.runtime.task_parts import TaskParts
+
+        task = weakref.proxy(self)  # A cycle would keep the optimizer's state in memory after the task has ended.
+        parts = TaskParts(
+            log=self._log,
+            tally=self._tally,
+            state=self._state,
+            intervals=self._intervals,
+            by_steps=self._by_steps,
+            edits=self._edits,
+            monitor=self._monitor,
+            journal=self._journal,
+            counts_labels=bool(self._counted),
+            pools_statistics=lambda: task._pools,
+            find_evaluation_weights=lambda: task._get_evaluation_weights,
+            record_epoch=partial(Task._record_epoch, task),
+            collect_state=partial(Task._collect_state, task),
+            doing=partial(Task._doing, task),
+            make_divergence_error=partial(Task._diverged, task),
+            make_interruption=partial(Task._make_interruption, task),
+        )
+        return EpochLoop(task, parts, self._error, self._seed, self._restored.position)
 
     @property
     def total_steps(self) -> int:
@@ -342,15 +327,9 @@ class Task:
     def admit_sites(self) -> None:
         """Let waiting sites join. Call it where no update is half applied, soon after each round."""
         if self.sites:
-            may_stop = False
-            if self.sites.joint:  # A newcomer would not learn what the evaluation after this step decides.
-                is_due = self.steps % self.eval_every == 0 if self.eval_every else self._is_after_epoch
-                may_stop = self.is_done or (is_due and self._evaluated_at != self.steps)
+            # A newcomer would not learn what the evaluation after this step decides.
+            may_stop = bool(self.sites.joint) and (self.is_done or self._epoch_loop.is_evaluation_due)
             self.sites.admit(is_last_step=self.steps == self.total_steps, may_stop=may_stop)
-
-    @property
-    def _is_after_epoch(self) -> bool:
-        return StepMap.for_shard(self.shard).locate(self.steps)[1] == 0
 
     def step(self, loss: float, batch: Batch) -> Step:
         """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.
@@ -453,7 +432,8 @@ class Task:
         """
         self.check_finite()
         with self._edits.forbidding(IN_ASYNCHRONOUS_RUN) if "on_epoch" in (self._hooks or ()) else nullcontext():
-            last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
+            quantity = "loss" if self._error.measure else self._error.quantity
+            last = self._record_epoch(self.epoch, loss, loss, examples, quantity)
         if self._hooks and self.shard.size > 1 and not last:
             self._edits.check_structure()
         if self._edits.take_state_changes():
@@ -529,262 +509,17 @@ class Task:
             position = f"step {self.steps:,} of {self._by_steps.max_steps:,}"
         return Interrupted(signal_number, f"Stopped by a signal in {self.name} after {position}.")
 
-    def _iter_batches(self, comm: Communicator, start: int, *, stepwise: bool) -> Iterator[Batch]:
-        """Yield the batches of the current epoch from number `start`, and evaluate, save or stop between them."""
-        is_within_step = bool(start) and "step" in self._unfinished
-        if start:
-            self._state.restore_within_epoch(self._tally)
-            if self.is_done and not is_within_step:
-                self._is_final_saved = True
-                return
-        last, max_steps = self.shard.steps, self._by_steps and self._by_steps.max_steps
-        if start and (start == last or self.steps == max_steps):  # saved by `save_within_step`
-            self._has_drawn = True
-            return
-        batches = enumerate(self.shard.batches(self.epoch, start), start + 1)
-        for done, batch in itertools.chain([(start, None)] if is_within_step else [], batches):
-            if batch is not None:
-                steps = self.steps
-                yield batch
-                if self._by_steps and self.steps != steps + 1:
-                    raise UsageError(_NOT_BY_STEPS)
-            self._has_drawn = True
-            if self.steps == max_steps:
-                return
-            if done >= last:  # `_end_epoch` follows
-                continue
-            signal_number, due = 0, False
-            if self.eval_every and self.steps % self.eval_every == 0:
-                signal_number, due = self._evaluate_mid_epoch(comm)
-                due = due or self.is_done
-            elif stepwise:
-                signal_number, due = self._journal.poll_requests(comm)
-                if self._journal.is_out_of_time():
-                    # The checkpoint precedes the last evaluation, so that a longer limit continues without a trace.
-                    self._log.stop_requested = self._is_final_saved = True
-                    self._save_mid_epoch(comm, done, 0)
-                    return
-            is_required = stepwise and (signal_number or self._journal.keeps_step(self.steps))
-            if is_required or (stepwise and due and not self._save_during_round(comm, done)):
-                self._save_mid_epoch(comm, done, signal_number)
-            if self._evaluated_at == self.steps and self.is_done:
-                self._is_final_saved = stepwise  # keep the position, from which a longer time limit continues
-                return
-
-    def _save_mid_epoch(self, comm: Communicator, done: int, signal_number: int) -> None:
-        self.check_finite()
-        if self._journal.needs_state():
-            self._settle()
-            self._save_at(comm, done, {})
-        else:
-            self._settle()
-        if signal_number:
-            comm.barrier()
-            raise self._make_interruption(signal_number, f"step {done:,} of epoch {self.epoch + 1}")
-
-    def _save_during_round(self, comm: Communicator, done: int) -> bool:
-        """Write a timed checkpoint with the round in flight, if settling would wait. Return whether that was so."""
-        if not (self.sites and self._journal.needs_state() and self.sites.would_wait()):
-            return False
-        self.check_finite()
-        self._save_at(comm, done, self.sites.interruption.describe(is_ending=False, has_diverged=False))
-        return True
-
     def save_within_step(self, comm: Communicator, replaced: Mapping[str, Tensor]) -> None:
         """Write a checkpoint with some tensors `replaced`, without settling. A resumed task ends the step first."""
-        done = max(0, self._count_batches_done())
-        if self._journal.needs_state() and done <= self.shard.steps:
-            self.check_finite()
-            marks = _mark_unfinished("step") if done and self._evaluated_at != self.steps else {}
-            self._save_at(comm, done, {**replaced, **marks})
-
-    def _count_batches_done(self) -> int:
-        return StepMap.for_shard(self.shard).count_batches(self.steps, self.epoch)
-
-    def _stop_before_evaluation(self, comm: Communicator, unfinished: str) -> NoReturn:
-        """Save and stop, so that a resumed task evaluates first. `unfinished` is "step" or "epoch"."""
-        signal_number, _ = self._combine_requests(comm, self._monitor.stop_signal(), checkpoint_due=False)
-        self._settle()
-        done = self._count_batches_done() if self._by_steps else self.shard.steps
-        self._save_at(comm, done, _mark_unfinished(unfinished))
-        comm.barrier()
-        raise self._make_interruption(signal_number, f"step {done:,} of epoch {self.epoch + 1}")
+        self._epoch_loop.save_within_step(comm, replaced)
 
     def _doing(self, activity: str) -> AbstractContextManager[None]:
         return self.sites.membership.activity.doing(activity) if self.sites else nullcontext()
 
-    def _save_at(self, comm: Communicator, done: int, replaced: Mapping[str, Tensor]) -> None:
-        state = self._collect_state(done)
-        tensors = {**state.tensors, **self._state.collect_within_epoch(self._tally), **replaced}
-        state = replace(state, tensors=tensors, position=done, scopes=self._state.get_scopes(tensors))
-        with self._doing("saves"):
-            self._monitor.save(state, comm)
-
-    def _evaluate_mid_epoch(self, comm: Communicator) -> tuple[int, bool]:
-        """Evaluate without affecting training, and return (signal number or 0, checkpoint due)."""
-        self.check_finite()
-        self._settle()
-        own_state = Snapshot(self.objective, {}) if self._pools and comm.size > 1 else None
-        if own_state:
-            self.objective.share_state(get_untimed(comm), self._tally.examples, pool=True)
-        self.is_mid_epoch = True
-        rewind = self._make_rewind()
-        try:
-            requests, has_changed_state = self._evaluate(comm, self.epoch)
-        except _MeasureStopped:
-            rewind()
-            if own_state:
-                own_state.load()
-            self._stop_before_evaluation(comm, "step")
-        self.is_mid_epoch = False
-        get_untimed(comm).allreduce(changed := torch.tensor([int(has_changed_state)]), op="max")
-        if changed:  # callbacks run on rank 0 only
-            self.objective.share_state(get_untimed(comm))
-        elif own_state:
-            own_state.load()
-        self.admit_sites()
-        return self._combine_requests(comm, *requests)
-
-    def _end_epoch(self, comm: Communicator) -> None:
-        self.check_finite()
-        self.objective.share_state(get_untimed(comm), self._tally.examples, pool=self._pools)
-        epoch, was_done = self.epoch, self._is_final_saved or self._evaluated_at == self.steps
-        if self._by_steps and not (self._has_drawn or was_done):
-            raise UsageError(_NOT_BY_STEPS)
-        rewind = self._make_rewind()
-        if self._intervals:
-            self._intervals.end_epoch(self._tally)
-        is_due = not self.eval_every or (not was_done and (self.steps % self.eval_every == 0 or self._is_exhausted))
-        if is_due or self._journal.is_out_of_time():
-            try:
-                requests, _ = self._evaluate(comm, epoch)
-            except _MeasureStopped:
-                rewind()
-                self._stop_before_evaluation(comm, "epoch")
-        else:
-            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
-        self.objective.share_state(get_untimed(comm))  # callbacks run on rank 0 only, and may have changed the model
-        self.admit_sites()
-        signal_number, due = self._combine_requests(comm, *requests)
-        is_required = signal_number or self.is_done or self._journal.keeps_step(self.steps)
-        if not self._is_final_saved and (is_required or (due and not self._save_during_round(comm, 0))):
-            self.save(comm)
-        if signal_number:
-            comm.barrier()  # The first rank to exit may end the whole job, so all must have saved by then.
-            raise self.interrupted(signal_number)
-
-    def _make_rewind(self) -> Callable[[], None]:
-        """Return a function that puts back the losses which an evaluation takes."""
-        tally = (self._tally.loss, self._tally.examples)
-        intervals = self._intervals.tensor.clone() if self._intervals else None
-
-        def rewind() -> None:
-            self._tally.loss, self._tally.examples = tally
-            if self._intervals and intervals is not None:
-                self._intervals.tensor.copy_(intervals)
-
-        return rewind
-
-    def _measure_error(self, measure: Measure) -> tuple[float, float]:
-        """Return the result of `measure`, or a count that makes the sum of all ranks negative if it was stopped."""
-        if not self._is_stepwise or self._is_final_saved:
-            return measure()
-        return self._journal.measure_unless_stopped(measure) or (0.0, -math.inf)
-
-    def _evaluate(self, comm: Communicator, epoch: int) -> tuple[tuple[int, bool], bool]:
-        """Measure the error and report it to the monitor.
-
-        Returns:
-            This rank's (signal number or 0, checkpoint due), and whether a callback changed the buffers or froze
-            or unfroze parameters.
-        """
-        if self._shares_edits is None:  # the ranks may have different callbacks
-            get_untimed(comm).allreduce(vote := torch.tensor([int("on_epoch" in (self._hooks or ()))]), "max")
-            self._shares_edits = bool(vote)
-        if self.sites and self.sites.joint:
-            self.sites.catch_up()  # A newcomer that has caught up enters now, to take part in the decision.
-        with (
-            self._doing("evaluates"),
-            self._use_evaluation_weights(comm),
-            self.sites.statistics.loaded() if self.sites else nullcontext(),
-        ):
-            losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
-            measured = self._measure_error(self._measure) if self._measure else losses
-            sums = torch.tensor([*measured, *losses], dtype=torch.float64)
-            comm.allreduce(sums, op="sum")
-            if sums[1] < 0:
-                raise _MeasureStopped
-            loss = self._take_loss_by_labels(comm)
-            if loss is not None and not math.isclose(loss * float(sums[3]), sums[2], rel_tol=1e-12):  # not rounding
-                sums[2] = loss * sums[3]
-                sums[0] = sums[0] if self._measure else sums[2]
-            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
-            get_hook(self._monitor, "on_epoch_sync")(comm)
-            examples = int(sums[3])
-            if self.sites and not examples:  # The site has skipped all of these steps, so its last loss stands.
-                sums[2:] = sums.new_tensor([self._last_loss, 1])
-                sums[:2] = sums[:2] if self._measure else sums[2:]
-            self._last_loss = float(sums[2] / sums[3])
-            error = self._finish(float(sums[0] / sums[1]))
-            if not math.isfinite(error):
-                if not sums[3]:
-                    raise UsageError(
-                        f"The strategy recorded no step in {self.name}, epoch {epoch + 1}. End each update in its run "
-                        "method with `yield task.step(loss, batch)`."
-                    )
-                raise self._diverged(f"The {self._quantity} became {error}")
-            if self.sites and self.sites.joint:
-                count = float(sums[1]) if self._measure else examples
-                error = self.sites.decide(float(sums[0] / sums[1]), count, self._finish)
-            with self._edits.sharing(comm) if self._shares_edits else nullcontext():
-                if not self.sites or examples or self._last_loss or self._is_exhausted:
-                    self._record_epoch(epoch, error, self._last_loss, examples, self._quantity)
-                else:  # A newcomer that has not trained yet has nothing to report.
-                    self.errors.append(error)
-            has_changed_state = self._edits.take_state_changes()
-            if self._hooks and comm.size > 1 and not self.is_done:
-                self._edits.check_structure()
-            if self._state.best and self.best_epoch == len(self.errors) - 1:
-                self._state.update_best()
-        self._edits.apply()
-        self._evaluated_at = self.steps
-        return (self._journal.get_late_signal() or requests[0], requests[1]), has_changed_state
-
-    def _take_loss_by_labels(self, comm: Communicator) -> float | None:
-        """Return the mean loss over all ranks' labels since the previous call, or None if none were counted."""
-        if not self._counted:
-            return None
-        sums = self._tally.by_labels.flatten().clone()
-        self._tally.by_labels.zero_()
-        get_untimed(comm).allreduce(sums, "sum")
-        return float(sums[0] / sums[1]) if sums[1] else None
-
-    def _combine_requests(self, comm: Communicator, signal_number: int, checkpoint_due: bool) -> tuple[int, bool]:
-        """Agree with all ranks on whether to stop, and return their (signal number or 0, checkpoint due)."""
-        requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
-        comm.allreduce(requests, op="max")
-        signal_number, request = (int(request) for request in requests)
-        self._log.stop_requested = request == _STOP
-        return signal_number, bool(request)
-
-    @property
-    def _is_exhausted(self) -> bool:
-        return self._by_steps is not None and self._by_steps.is_exhausted(self.epoch, self.steps)
-
     def _meets_criterion(self) -> bool:
         if self._by_steps:
-            return self._by_steps.done(self.errors) or self._is_exhausted
+            return self._by_steps.done(self.errors) or self._by_steps.is_exhausted(self.epoch, self.steps)
         return self._log.meets(self.stopping)
-
-    def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
-        """Return a context manager that temporarily loads the evaluation weights into the model.
-
-        They come from `evaluate_with`. If nothing evaluates them, the context does nothing.
-        """
-        is_needed = self._measure or self._shares_edits or get_hook(self._monitor, "is_evaluating")()
-        if self._get_evaluation_weights is None or not is_needed:
-            return nullcontext()
-        return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
 
     def _record_epoch(self, epoch: int, error: float, loss: float, examples: int, quantity: str) -> bool:
         self.errors.append(error)
@@ -858,10 +593,6 @@ class Task:
     shuffled = random_permutation  # deprecated
     signal = stop_signal  # deprecated
     tally = record_step  # deprecated
-
-
-def _mark_unfinished(part: str) -> dict[str, Tensor]:
-    return {UNFINISHED + part: torch.ones((), dtype=torch.uint8, device="cpu")}
 
 
 def get_roles(task: Task) -> TensorRoles:
