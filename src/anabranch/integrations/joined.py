@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from anabranch.integrations.spread.batches import FIXED_ORDER, Shuffler
-from anabranch.integrations.spread.handle import Spread, get_manager
+from anabranch.integrations.spread.handle import Spread, get_progress
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.sites import hash_text
 from anabranch.utils.notices import notice
@@ -24,7 +24,11 @@ class Length(NamedTuple):
 
 
 class JoinedTrainer:
-    """The part in a job of a trainer of its `own` length, which resumes from a checkpoint with that `header`, if any.
+    """A trainer's part in a job: the length on which the sites agree, and the metrics that they share.
+
+    Args:
+        own: The length that the trainer would have alone.
+        header: That of the checkpoint from which it resumes, or {}.
 
     Attributes:
         steps: The step at which the trainer ends, or 0.
@@ -56,15 +60,14 @@ class JoinedTrainer:
     def describe(self) -> dict[str, Any]:
         """Return the entry "job" of a checkpoint's header."""
         length = {"own": list(self.own), "length": [self.steps, self.epoch_steps]}
-        return length | {"reorders": self._reorders, "sites": self._manager.describe_sites()}
+        return length | {"reorders": self._reorders, "sites": self._progress.describe_sites()}
 
     def enter(self, replica: Spread) -> None:
         """Agree on the length, now that `replica` has the state with which it will train. Collective."""
-        self._replica = replica
-        self._manager = get_manager(replica)
-        self._workers = self._manager.workers
+        self._progress = get_progress(replica)
+        self._workers = self._progress.workers
         own = self.own
-        steps, epoch_steps = self._manager.agree_on_length(self.steps, self.epoch_steps)
+        steps, epoch_steps = self._progress.agree_on_length(self.steps, self.epoch_steps)
         if self._is_resumed:  # A site without a checkpoint may have come first.
             steps, epoch_steps = max((steps, epoch_steps), (self.steps, self.epoch_steps))
         self.steps = own.steps if own.is_fixed or not own.steps else steps
@@ -78,7 +81,7 @@ class JoinedTrainer:
             )
         elif self.steps > own.steps and self._workers.process == 0:
             announce(f"The job takes {steps:,} steps instead of this site's {own.steps:,}, so it repeats its data.")
-        self._manager.set_length(self.steps, self.epoch_steps)
+        self._progress.set_length(self.steps, self.epoch_steps)
 
     def make_shufflers(self, loaders: Iterable[object], undo: ExitStack, seed: int) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""
@@ -87,13 +90,15 @@ class JoinedTrainer:
             announce(FIXED_ORDER)
         return shufflers
 
-    def scale_step(self, step: int) -> int:
-        """Return the step in the trainer's own length that is as far as `step` is in the job's."""
-        return step * self.own.steps // self.steps if self.steps else step
+    def count_scheduler_steps(self, step: int) -> int:
+        """Return how far a scheduler for the trainer's own length must move in the step that ends at `step`."""
+        if not self.steps:
+            return 1
+        return step * self.own.steps // self.steps - (step - 1) * self.own.steps // self.steps
 
     def prepare_evaluation(self, interval: str) -> bool:
         """Return whether an evaluation would see new weights. `interval` names the option for its frequency."""
-        version = self._manager.settle()
+        version = self._progress.settle()
         is_new = version > max(self._evaluated, 0)
         self._evaluated = version
         if not (is_new or self._has_reported_repeat) and self._workers.process == 0:
@@ -106,11 +111,11 @@ class JoinedTrainer:
 
     def average(self, metrics: Mapping[str, float], examples: float) -> dict[str, float]:
         """Return the means of the `metrics` over the examples of all sites. Collective."""
-        return self._workers.average(self._replica.steps, metrics, examples)
+        return self._workers.average(self._progress.steps, metrics, examples)
 
     def gather(self, kind: str, values: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the `values` of each site, by its name. Collective."""
-        return self._workers.gather(kind, self._replica.steps, values)
+        return self._workers.gather(kind, self._progress.steps, values)
 
     def share_stop(self, *, wants_stop: bool) -> bool:
         """Return whether any site stops now. One that has missed evaluations could not tell by itself. Collective."""

@@ -150,7 +150,7 @@ class LightningSite:
         step = self._trainer.global_step
         count = 1
         if interval == "step" and not update_plateau_schedulers:
-            count = self._job.scale_step(step) - self._job.scale_step(step - 1)
+            count = self._job.count_scheduler_steps(step)
         for _ in range(count):
             update(interval, update_plateau_schedulers)
 

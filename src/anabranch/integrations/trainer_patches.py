@@ -284,7 +284,7 @@ class _StretchedScheduler:
 
     def step(self) -> None:
         self._step += 1
-        advance_scheduler(self._scheduler, self._job.scale_step(self._step) - self._job.scale_step(self._step - 1))
+        advance_scheduler(self._scheduler, self._job.count_scheduler_steps(self._step))
 
 
 def _follows_metric(scheduler: object) -> bool:

@@ -124,6 +124,11 @@ class LoopDirectory:
                 self.locate(number, rank).parent.rmdir()
 
 
+def is_complete(header: Mapping[str, Any], steps: int) -> bool:
+    """Return whether the checkpoint with `header` has finished a loop whose length is `steps`."""
+    return bool(header.get("has_ended") and 0 < steps <= header["steps"])
+
+
 def _decode_header(encoded: Tensor, path: Path) -> dict[str, Any]:
     header = dict(extra_state.decode(encoded, _CPU))
     if header.get("format", FORMAT) > FORMAT:

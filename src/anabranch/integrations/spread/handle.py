@@ -1,7 +1,6 @@
 """`Spread`, the handle through which a loop reaches the strategy that `anabranch.spread` has attached to it."""
 
 import copy
-import json
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -22,7 +21,7 @@ from anabranch.integrations.spread.arguments import (
 from anabranch.integrations.spread.connection import get_torch_ranks
 from anabranch.integrations.spread.runner_group import RunnerGroup
 from anabranch.integrations.spread.setup import Setup
-from anabranch.integrations.spread.state import check_state, is_replicated
+from anabranch.integrations.spread.state import StateFormat
 from anabranch.integrations.spread.wrappers import (
     BufferBroadcast,
     LoadHook,
@@ -31,37 +30,24 @@ from anabranch.integrations.spread.wrappers import (
     find_fsdp_modules,
     unwrap_optimizers,
 )
-from anabranch.models import extra_state
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
-from anabranch.optim.stored import pad_json
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.notices import notice
-from anabranch.utils.torch_compat import to_local
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
+    from anabranch.integrations.spread.checkpoints import LoopCheckpoints
     from anabranch.integrations.spread.elastic import Site
-    from anabranch.integrations.spread.managed import LoopArguments, ManagedLoop
+    from anabranch.integrations.spread.loop_arguments import LoopArguments
+    from anabranch.integrations.spread.progress import LoopProgress
     from anabranch.integrations.spread.shard_group import ShardGroup
-    from anabranch.integrations.spread.sharded_state import ShardedState
     from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 T = TypeVar("T")
-
-STATE_FORMAT = 4
-"""The format version of `Spread.state_dict`.
-
-Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank. Format 4 holds the
-DTensors of a sharded module. The state of any other module still has format 3.
-"""
-_UNSHARDED_FORMAT = 3
-
-_HEADER = "header"
-_MODULE = "module."
 
 
 class Spread:
@@ -101,7 +87,7 @@ class Spread:
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
         self._has_reported_edit = False
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
-        self._name = catalogue.name_of(strategy) or type(strategy).__name__
+        self._checkpoints: LoopCheckpoints | None = None
         self._finished = False
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
@@ -121,7 +107,7 @@ class Spread:
                 for number, parameters in enumerate(groups)
             ]
         self._runners = [runner for group in self._groups for runner in group.runners]
-        self._sharded = [] if site is None else self._describe_sharded_states(site)
+        self._format = StateFormat(setup, self._groups, catalogue.name_of(strategy) or type(strategy).__name__)
         self._state = ModuleState(module, [runner.flat for runner in self._runners])
         self._undo = undo.pop_all()
         self._undo.callback(setattr, self, "_finished", True)
@@ -139,11 +125,6 @@ class Spread:
         for submodule in module.modules():
             if not isinstance(submodule, torch.jit.ScriptModule):
                 self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
-
-    def _describe_sharded_states(self, shards: "ShardGroup") -> list["ShardedState"]:
-        from anabranch.integrations.spread.sharded_state import ShardedState
-
-        return [ShardedState(shards, runner) for runner in self._runners]
 
     @property
     def rank(self) -> int:
@@ -223,7 +204,7 @@ class Spread:
         self._check_connected("batches")
         if not self._setup.events.total_steps:
             raise UsageError("batches needs the length of the job. Pass steps to spread.")
-        return self._manager.iter_batches(loader)
+        return self._progress.iter_batches(loader)
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
         """Return the mean of `value` over all processes, which call this method at the same step and get one result.
@@ -240,21 +221,20 @@ class Spread:
         if not 0 <= weight < math.inf:
             raise UsageError(f"The weight of mean must be finite and at least 0, got {weight}.")
         with self._guard():
-            return self._manager.workers.compute_mean(self.steps, number, weight)
+            return self._progress.workers.compute_mean(self.steps, number, weight)
 
     def _check_connected(self, method: str) -> None:
         if self._finished:
             raise UsageError(f"{method} was called after finish, which disconnects. Call it inside the with block.")
 
     @cached_property
-    def _manager(self) -> "ManagedLoop":
-        from anabranch.integrations.spread.managed import ManagedLoop, StrategyState  # Most loops need none of it.
+    def _progress(self) -> "LoopProgress":
+        from anabranch.integrations.spread.progress import LoopProgress  # Most loops need none of it.
 
-        return ManagedLoop(self._setup, self._runners, StrategyState(self.state_dict, self._load, self._end_training))
+        return LoopProgress(self._setup, self._runners, self._end_training)
 
     def _allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
-        autosave = self._manager.autosave if "_manager" in vars(self) else None
-        return autosave.interruptible(is_allowed=is_allowed) if autosave else nullcontext()
+        return self._checkpoints.allow_signal(is_allowed=is_allowed) if self._checkpoints else nullcontext()
 
     def __enter__(self) -> Self:
         return self
@@ -292,9 +272,10 @@ class Spread:
             share_state(setup.comm, self._state)
             parameters = dict(setup.module.named_parameters())
             check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
-            if "_manager" in vars(self):
-                self._manager.save_last()
-                self._manager.report_balance()
+            if self._checkpoints:
+                self._checkpoints.save_last()
+            if "_progress" in vars(self):
+                self._progress.report_balance()
         if is_first_of_several and (warning := capabilities_of(self.strategy).exchange.describe_short_run(self.steps)):
             with using_python_option_names():
                 notice(warning)
@@ -370,14 +351,9 @@ class Spread:
         `torch.distributed.checkpoint` can then load it with another number of processes per site.
         """
         self._reshard()
-        state = {_HEADER: self._make_header()}
         with torch.no_grad(), self._allow_signal(is_allowed=False):
-            for number, group in enumerate(self._groups):
-                entries = self._sharded[number].export(group.state()) if self._shard_group else group.state()
-                state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
-            tensors = _clone(self._get_local_tensors())
-            tensors = self._shard_group.distribute_state(tensors) if self._shard_group else tensors
-            return state | {_MODULE + name: tensor for name, tensor in tensors.items()}
+            state = self._format.export_runners((self.rank, self.size))
+            return state | self._format.export_module(_clone(self._get_local_tensors()))
 
     @with_default_modes
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -400,13 +376,11 @@ class Spread:
 
     def _load(self, state: Mapping[str, Tensor]) -> bool:
         """Load `state` unless the job is beyond it, and return whether it was loaded."""
-        prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
-        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
-        runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
+        runner_states = list[dict[str, Tensor]]()
         problem = ""
         self._reshard()
         try:
-            runner_states = self._prepare_states(state.get(_HEADER), runner_states)
+            runner_states = self._format.read_runners(state, (self.rank, self.size))
         except UsageError as error:
             problem = error.marked
         with self._guard():
@@ -421,66 +395,11 @@ class Spread:
             return False
         with self._guard():
             self._restore_local()
-            if _HEADER in state:
-                self._state.load({name: to_local(x) for name, x in _select_entries(state, _MODULE).items()})
+            if (tensors := self._format.read_module(state)) is not None:
+                self._state.load(tensors)
             for runner, runner_state in zip(self._runners, runner_states, strict=True):
                 runner.load(runner_state)
         return True
-
-    def _make_header(self) -> Tensor:
-        """Return the header of a state dict. It is padded to a fixed length, for `torch.distributed.checkpoint`."""
-        version = STATE_FORMAT if self._shard_group else _UNSHARDED_FORMAT
-        fields = {"format": version, "strategy": self._name, "optimizers": len(self._setup.optimizers)}
-        text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
-        header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
-        return pad_json(header, len(extra_state.encode(_HEADER, fields)))
-
-    @torch.no_grad()
-    def _prepare_states(
-        self, encoded_header: Tensor | None, runner_states: list[dict[str, Tensor]]
-    ) -> list[dict[str, Tensor]]:
-        """Validate the strategy states from a checkpoint, and return them as the flat tensors that this rank loads.
-
-        `runner_states` has the saved state of each optimizer's strategy, and `encoded_header` is the checkpoint's
-        header, if it has one. Raise a `UsageError` if they do not match the current strategy, module or rank.
-        """
-        header = {} if encoded_header is None else extra_state.decode(encoded_header, torch.device("cpu"))
-        if header.get("format", 1) > STATE_FORMAT:
-            raise UsageError(
-                f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
-                "Anabranch."
-            )
-        optimizers = len(self._setup.optimizers)
-        if header and (header["strategy"], header["optimizers"]) != (self._name, optimizers):
-            raise UsageError(
-                f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
-                f"but this loop uses {self._name} and {optimizers}. Resume with the same strategy and "
-                "optimizers, or load only the module's weights."
-            )
-        if (header.get("format") == STATE_FORMAT) != bool(self._shard_group):
-            saved, current = ("an unsharded", "sharded") if self._shard_group else ("a sharded", "not sharded")
-            raise UsageError(
-                f"The state dict belongs to {saved} module, but this one is {current}. Apply fully_shard in both "
-                "runs, even with one process per site, or load only the module's weights."
-            )
-        if self._shard_group:
-            runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]
-        pairs = zip(self._groups, runner_states, strict=True)
-        runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
-        rank, size = header.get("rank", (self.rank, self.size))
-        for runner, runner_state in zip(self._runners, runner_states, strict=True):
-            check_state(runner_state, runner.state(), runner.task, built_in=runner.built_in)
-            if (
-                (rank, size) != (self.rank, self.size)
-                and not self._elastic_group
-                and not is_replicated(runner_state, runner.task, built_in=runner.built_in)
-            ):
-                raise UsageError(
-                    f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
-                    f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "
-                    "torch.distributed.checkpoint. To change the number of ranks, load only the module's weights."
-                )
-        return runner_states
 
     def _get_local_tensors(self) -> dict[str, Tensor]:
         """Return this rank's own buffers and other module state, even inside a `with self.synchronized()` block.
@@ -539,12 +458,23 @@ class Spread:
 def start_managing(replica: Spread, arguments: "LoopArguments") -> None:
     """Let `replica` take over the parts of its loop that the `arguments` name. Collective."""
     with replica._guard():
-        replica._manager.start(arguments, replica.strategy, replica._undo)
+        progress = replica._progress
+        progress.schedules = arguments.schedules
+        if arguments.directory:
+            from anabranch.integrations.spread.checkpoints import LoopCheckpoints
+
+            replica._checkpoints = LoopCheckpoints(
+                replica._setup, replica._runners, progress, arguments.directory, replica.state_dict, replica._load
+            )
+            replica._checkpoints.start(arguments, replica.strategy, replica._undo)
+        if not arguments.plan.is_offer:
+            progress.end_if_due()
+        progress.follow_schedules()
 
 
-def get_manager(replica: Spread) -> "ManagedLoop":
-    """Return the manager of the loop of `replica`, for a trainer's callback."""
-    return replica._manager
+def get_progress(replica: Spread) -> "LoopProgress":
+    """Return the length and the position of the loop of `replica`, for a trainer's callback."""
+    return replica._progress
 
 
 def _to_number(name: str, value: object) -> float:
@@ -559,12 +489,3 @@ def _to_number(name: str, value: object) -> float:
 
 def _clone(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: tensor.clone() for name, tensor in tensors.items()}
-
-
-def _get_key_prefix(number: int) -> str:
-    """Return the prefix of the state dict keys of the optimizer with index `number`. It is empty for the first."""
-    return f"{number}/" if number else ""
-
-
-def _select_entries(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
-    return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}

@@ -27,9 +27,9 @@ from anabranch.integrations.spread.arguments import (
     yielding_to_fields,
 )
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
-from anabranch.integrations.spread.handle import STATE_FORMAT as STATE_FORMAT
 from anabranch.integrations.spread.handle import Spread as Spread
 from anabranch.integrations.spread.handle import start_managing
+from anabranch.integrations.spread.state import STATE_FORMAT as STATE_FORMAT
 from anabranch.integrations.spread.wrappers import (
     NoSyncHook,
     check_module,
@@ -229,7 +229,7 @@ def spread(
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
             managed = None
             if loop:
-                from anabranch.integrations.spread.managed import LoopArguments
+                from anabranch.integrations.spread.loop_arguments import LoopArguments
 
                 name = elastic.find_name() if elastic else ""
                 if elastic and not name and "backup" in loop:

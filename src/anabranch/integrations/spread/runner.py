@@ -4,7 +4,7 @@ A strategy is itself a training loop, the same code that `fit` runs. Here it run
 the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
 
 Beside this file, `status.py` checks that the ranks are at the same step, `synchronized.py` swaps the weights for
-`Spread.synchronized`, and `state.py` collects the state for checkpoints.
+`Spread.synchronized`, and `runner_state.py` collects the state for checkpoints.
 """
 
 import copy
@@ -28,6 +28,7 @@ from anabranch.integrations.spread.adapters import (
     make_resumable,
 )
 from anabranch.integrations.spread.connection import Replicas
+from anabranch.integrations.spread.runner_state import EDITS, collect_state, convert_state
 from anabranch.integrations.spread.scaler import ScalerStep, is_fused, watching_scaler
 from anabranch.integrations.spread.setup import (
     Setup,
@@ -36,7 +37,6 @@ from anabranch.integrations.spread.setup import (
     is_stateless,
     take_over_overlap,
 )
-from anabranch.integrations.spread.state import EDITS, collect_state, convert_state
 from anabranch.integrations.spread.status import GroupStatus, StatusExchange, is_check_step
 from anabranch.integrations.spread.synchronized import SynchronizedWeights
 from anabranch.integrations.spread.weight_edits import WeightEditDetector

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.integrations.spread.runner import Runner
+from anabranch.integrations.spread.runner_state import EDITS
 from anabranch.integrations.spread.setup import Setup, keeps_dtype
-from anabranch.integrations.spread.state import EDITS
 from anabranch.strategies import Strategy
 from anabranch.utils.torch_compat import copy_each
 

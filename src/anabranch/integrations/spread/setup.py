@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class LoopEvents:
-    """The calls by which the runners reach a `ManagedLoop`. The last three are the `Hooks` of a site that waits."""
+    """The calls by which the runners reach `LoopProgress`, and while a site waits `LoopCheckpoints`."""
 
     total_steps: int = 0
     before_step: Callable[[], None] = lambda: None

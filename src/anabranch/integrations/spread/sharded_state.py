@@ -19,8 +19,8 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.runner import Runner
+from anabranch.integrations.spread.runner_state import EDITS
 from anabranch.integrations.spread.shard_group import ShardGroup, distribute_like
-from anabranch.integrations.spread.state import EDITS
 from anabranch.models.flat import split_into_views
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.runtime.task import get_roles

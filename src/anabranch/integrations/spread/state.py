@@ -1,80 +1,139 @@
-"""Saving, validating and converting the distributed strategy's entries in `Spread.state_dict`."""
+"""The format of `Spread.state_dict`: its header, its keys, and the checks before a state is loaded."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.adapters import UserLoopTask
-from anabranch.integrations.spread.synchronized import copy_to_host
-from anabranch.integrations.spread.weight_edits import WeightEditDetector
-from anabranch.strategies import TaskState
-from anabranch.strategies.runtime.task import get_roles
-from anabranch.strategies.runtime.task_state import CORRECTION, MEMBERSHIP, UNFINISHED
+from anabranch.integrations.spread.runner_group import RunnerGroup
+from anabranch.integrations.spread.runner_state import check_state, is_replicated
+from anabranch.integrations.spread.setup import Setup
+from anabranch.models import extra_state
+from anabranch.optim.stored import pad_json
+from anabranch.utils.torch_compat import to_local
 
-EDITS = "edits"
-"""Name of the entry that holds the state of the `WeightEditDetector`."""
+if TYPE_CHECKING:
+    from anabranch.integrations.spread.sharded_state import ShardedState
+
+STATE_FORMAT = 4
+"""The format version of `Spread.state_dict`.
+
+Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank. Format 4 holds the
+DTensors of a sharded module. The state of any other module still has format 3.
+"""
+_UNSHARDED_FORMAT = 3
+
+_HEADER = "header"
+_MODULE = "module."
 
 
-def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bool) -> dict[str, Tensor]:
-    """Return a CPU copy of the step count, the weights and the distributed strategy's state, for a checkpoint.
+class StateFormat:
+    """The conversion between a state dict and the states of a loop's runners and module.
 
-    `task` holds that state, and `edits` adds its record of weights that the user has overwritten. Unless the strategy
-    is `built_in` (one of Anabranch's own), first wait for its pending communication.
+    Args:
+        setup: The arguments of `spread`.
+        groups: The runners of each optimizer.
+        name: The name of the strategy.
     """
-    # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
-    tensors = task.state(settle=not built_in).tensors | {EDITS: edits.state()}
-    copies = {name: copy_to_host(x) for name, x in tensors.items()}
-    return {"steps": torch.tensor(task.steps, device="cpu")} | copies
+
+    def __init__(self, setup: Setup, groups: Sequence[RunnerGroup], name: str) -> None:
+        self._setup = setup
+        self._groups = groups
+        self._name = name
+        self._runners = [runner for group in groups for runner in group.runners]
+        self._sharded: list[ShardedState] = []
+        if shards := setup.shard_group:
+            from anabranch.integrations.spread import sharded_state  # Most modules are not sharded.
+
+            self._sharded = [sharded_state.ShardedState(shards, runner) for runner in self._runners]
+
+    def export_runners(self, place: tuple[int, int]) -> dict[str, Tensor]:
+        """Return the header and the runners' entries. `place` is this rank and the number of ranks."""
+        state = {_HEADER: self._make_header(place)}
+        for number, group in enumerate(self._groups):
+            entries = self._sharded[number].export(group.state()) if self._setup.shard_group else group.state()
+            state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
+        return state
+
+    def export_module(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the entries for the module's buffers and other `tensors`."""
+        shards = self._setup.shard_group
+        exported = shards.distribute_state(tensors) if shards else tensors
+        return {_MODULE + name: tensor for name, tensor in exported.items()}
+
+    def read_module(self, state: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        """Return this rank's part of the module's tensors in `state`, or None if its format has none."""
+        if _HEADER not in state:
+            return None
+        return {name: to_local(x) for name, x in _select_entries(state, _MODULE).items()}
+
+    @torch.no_grad()
+    def read_runners(self, state: Mapping[str, Tensor], place: tuple[int, int]) -> list[dict[str, Tensor]]:
+        """Return the flat tensors that each runner loads from `state`. `place` is this rank and the number of ranks.
+
+        Raises:
+            UsageError: `state` does not match the strategy, the module or the rank.
+        """
+        header = extra_state.decode(state[_HEADER], torch.device("cpu")) if _HEADER in state else {}
+        self._check_header(header)
+        prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
+        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
+        runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
+        if self._setup.shard_group:
+            runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]
+        pairs = zip(self._groups, runner_states, strict=True)
+        runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
+        rank, size = header.get("rank", place)
+        for runner, runner_state in zip(self._runners, runner_states, strict=True):
+            check_state(runner_state, runner.state(), runner.task, built_in=runner.built_in)
+            if (
+                (rank, size) != place
+                and not self._setup.elastic_group
+                and not is_replicated(runner_state, runner.task, built_in=runner.built_in)
+            ):
+                raise UsageError(
+                    f"Rank {place[0]} of {place[1]} got the state dict of rank {rank} of {size}, but under "
+                    f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "
+                    "torch.distributed.checkpoint. To change the number of ranks, load only the module's weights."
+                )
+        return runner_states
+
+    def _check_header(self, header: Mapping[str, Any]) -> None:
+        if header.get("format", 1) > STATE_FORMAT:
+            raise UsageError(
+                f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
+                "Anabranch."
+            )
+        optimizers = len(self._setup.optimizers)
+        if header and (header["strategy"], header["optimizers"]) != (self._name, optimizers):
+            raise UsageError(
+                f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
+                f"but this loop uses {self._name} and {optimizers}. Resume with the same strategy and "
+                "optimizers, or load only the module's weights."
+            )
+        if (header.get("format") == STATE_FORMAT) != bool(self._setup.shard_group):
+            saved, current = ("an unsharded", "sharded") if self._setup.shard_group else ("a sharded", "not sharded")
+            raise UsageError(
+                f"The state dict belongs to {saved} module, but this one is {current}. Apply fully_shard in both "
+                "runs, even with one process per site, or load only the module's weights."
+            )
+
+    def _make_header(self, place: tuple[int, int]) -> Tensor:
+        """Return the header of a state dict. It is padded to a fixed length, for `torch.distributed.checkpoint`."""
+        version = STATE_FORMAT if self._setup.shard_group else _UNSHARDED_FORMAT
+        fields = {"format": version, "strategy": self._name, "optimizers": len(self._setup.optimizers)}
+        text = json.dumps(fields | {"rank": place}, separators=(",", ":"))
+        header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
+        return pad_json(header, len(extra_state.encode(_HEADER, fields)))
 
 
-def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
-    """Convert the checkpoint dictionary `state` to the `TaskState` object from which a strategy resumes training.
-
-    `task` represents the running training loop. It provides the dtype to which half-precision tensors are converted
-    and, in fault-tolerant training, the identity of the job.
-    """
-    steps = int(state["steps"])
-    # Earlier releases kept the outer optimizer of a half-precision module in that precision.
-    half = torch.float16, torch.bfloat16
-    tensors = {name: x.to(task.objective.weights.dtype) if x.dtype in half else x for name, x in state.items()}
-    if task.sites:
-        tensors[MEMBERSHIP] = task.sites.find_position(tensors, steps)
-    return TaskState((), steps, tensors)
+def _get_key_prefix(number: int) -> str:
+    """Return the prefix of the state dict keys of the optimizer with index `number`. It is empty for the first."""
+    return f"{number}/" if number else ""
 
 
-def check_state(
-    state: Mapping[str, Tensor], current: Mapping[str, Tensor], task: UserLoopTask, *, built_in: bool
-) -> None:
-    """Raise a `UsageError` unless the saved `state` has the same entries and shapes as the `current` state.
-
-    Extra entries are an error only if the strategy is `built_in`, that is, one of Anabranch's own. Entries of the extra
-    optimizers that the strategy has registered in `task` are optional.
-    """
-    optional: tuple[str, ...] = (EDITS, CORRECTION, MEMBERSHIP, UNFINISHED)
-    expected = {name: x for name, x in current.items() if not name.startswith((*optional, "optimizer."))}
-    mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
-    if built_in:  # other strategies may add entries as they run
-        optional += tuple(f"optimizer.{number}." for number in range(len(task.outer_optimizers)))
-        mismatched += [name for name in state if name not in expected and not name.startswith(optional)]
-    if mismatched:
-        raise UsageError(
-            f"The state dict entry '{mismatched[0]}' is missing, unexpected or of the wrong shape. Load a state "
-            "dict that was saved with the same strategy, options and module."
-        )
-
-
-def is_replicated(state: Mapping[str, Tensor], task: UserLoopTask, *, built_in: bool) -> bool:
-    """Return whether the saved `state` was equal on all ranks, so that any rank may load it.
-
-    That holds under "allreduce", or right after a synchronization. `task` knows which entries can differ between ranks.
-    The result is False unless the strategy is `built_in`, that is, one of Anabranch's own.
-    """
-    if not built_in:  # a subclass inherits the scopes, but may do more to the weights
-        return False
-    differing = task.find_rank_specific(name for name in state if not name.startswith(("steps", EDITS, CORRECTION)))
-    roles = get_roles(task)
-    if [*differing] == roles.list_names("local weights") and roles.list_names("global weights"):
-        return torch.equal(state[differing.pop()], roles.join_global_weights(state))
-    return not differing
+def _select_entries(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}

@@ -22,7 +22,10 @@ from anabranch.utils.torch_compat import is_dtensor
 
 
 class Workers:
-    """The processes of a loop with that `setup`. The methods are collective over those that cannot fail alone.
+    """The processes of a loop. The methods are collective over those that cannot fail alone.
+
+    Args:
+        setup: The arguments of `spread`.
 
     Attributes:
         process: The number of this process among those, which share a directory.

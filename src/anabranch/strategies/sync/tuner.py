@@ -142,7 +142,15 @@ class Review:
 
 
 class Tuner(Chooser):
-    """The chooser of one of the `sites`, whose `task` has that many `weights` and an `optimizer` of that name."""
+    """The chooser of a site, which follows its measured steps and link.
+
+    Args:
+        task: The task that the site trains.
+        sites: The other sites.
+        weights: The number of weights in the whole model.
+        optimizer: The name of the inner optimizer, or "" if it is not known.
+        given: The options that the user has fixed.
+    """
 
     is_fixed = False
 

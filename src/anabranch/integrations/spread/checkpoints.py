@@ -1,0 +1,184 @@
+"""The content of the checkpoints that `spread` writes with `out`, and the resumption of a loop from one."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from anabranch.backup import format_job
+from anabranch.errors import CheckpointError
+from anabranch.integrations.spread.arguments import list_options
+from anabranch.integrations.spread.autosave import (
+    Autosave,
+    Snapshot,
+    get_random_states,
+    load_optimizer,
+    set_random_states,
+    shard_like,
+)
+from anabranch.integrations.spread.directory import LoopDirectory, is_complete
+from anabranch.integrations.spread.loop_arguments import LoopArguments
+from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.integrations.spread.runner import Runner
+from anabranch.integrations.spread.setup import Setup
+from anabranch.integrations.spread.wrappers import has_newly_loaded_state
+from anabranch.models.state import ModuleState
+from anabranch.strategies import Strategy
+from anabranch.strategies.runtime.roles import may_have_placeholders
+from anabranch.utils.notices import notice
+from anabranch.utils.status import announce
+from anabranch.utils.torch_compat import to_local
+from anabranch.utils.zeros import restore_zeros, trim_zeros
+
+
+class LoopCheckpoints:
+    """The checkpoints of a user's loop. `Autosave` decides when one is written. The methods are collective.
+
+    Args:
+        setup: The arguments of `spread`.
+        runners: The drivers of the strategy.
+        progress: The loop's position.
+        directory: The place of the checkpoints.
+        read_state: Function that returns the state of the strategy.
+        load_state: Function that loads such a state, unless the job is beyond it.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        runners: Sequence[Runner],
+        progress: LoopProgress,
+        directory: LoopDirectory,
+        read_state: Callable[[], dict[str, Tensor]],
+        load_state: Callable[[Mapping[str, Tensor]], object],
+    ) -> None:
+        self._setup = setup
+        self._runners = runners
+        self._progress = progress
+        self._directory = directory
+        self._read_state = read_state
+        self._load_state = load_state
+        self._device = runners[0].flat.parameters[0].device
+        self._header: Mapping[str, Any] = {}
+        self._autosave: Autosave | None = None
+
+    def start(self, arguments: LoopArguments, strategy: Strategy, undo: ExitStack) -> None:
+        """Resume the loop if it has a checkpoint, and save it until `undo` closes."""
+        progress = self._progress
+        shapes = json.dumps([list(p.shape) for p in self._list_trained().values()])
+        self._header = {
+            "options": list_options(strategy),
+            "agreement": {"the shapes of the parameters": shapes, **arguments.plan.agreement},
+            "rates": self._list_rates(),
+        }
+        sites = self._setup.elastic_group
+        autosave = Autosave(self._directory, progress.workers, self._collect, undo, is_site=sites is not None)
+        if snapshot := autosave.read():
+            self._check_header(snapshot[0])
+            self._restore(*snapshot)
+        if sites:
+            sites.membership.activity.get_saved_times = autosave.get_saved_times
+        elif not progress.has_ended:
+            autosave.take_over_backup()
+        if not progress.has_ended:
+            self._autosave = autosave
+            autosave.catch_signal()
+            progress.after_step = partial(self._end_step, autosave)
+        events = self._setup.events
+        events.save = autosave.save
+        events.check_stop = autosave.check_stop
+        events.should_stop = lambda: autosave.is_stopping
+        if arguments.is_finished and self._setup.site_processes and not progress.has_ended:
+            raise CheckpointError("The last checkpoint in out is damaged. Take the model from another site.")
+
+    def allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
+        """Return a context in which SIGTERM saves and stops at once if that `is_allowed`, and otherwise waits."""
+        return self._autosave.interruptible(is_allowed=is_allowed) if self._autosave else nullcontext()
+
+    def save_last(self) -> None:
+        """Save the finished loop, unless it was already finished when it was resumed."""
+        if self._autosave:
+            self._autosave.take_over_backup()
+            self._autosave.save()
+            self._autosave.release_signal()
+
+    def _end_step(self, autosave: Autosave) -> None:
+        sites = self._setup.elastic_group
+        with sites.membership.activity.doing("saves") if sites else nullcontext():
+            autosave.end_step()
+
+    def _collect(self) -> Snapshot:
+        state = self._read_state()
+        sparse = [name for name in state if may_have_placeholders(name)]
+        content: dict[str, Any] = {
+            "strategy": trim_zeros({**state, **{name: to_local(state[name]) for name in sparse}}, sparse),
+            "optimizers": [optimizer.state_dict() for optimizer in self._setup.optimizers],
+            "schedulers": [schedule.state_dict() for schedule in self._progress.schedules],
+            "random": get_random_states(self._device),
+            "order": self._progress.order,
+        }
+        if self._progress.has_ended:  # These load without the strategy, and so without the job.
+            content["parameters"] = self._list_trained()
+            content["buffers"] = ModuleState(self._setup.module).tensors()
+        header = {**self._header, "steps": self._progress.steps, "has_ended": self._progress.has_ended}
+        if (sites := self._setup.elastic_group) and sites.membership.position.round:
+            header |= {"job": format_job(sites.membership.position.job_id), "sites": self._progress.describe_sites()}
+        return header, content
+
+    def _list_trained(self) -> dict[str, Tensor]:
+        trained = {id(p) for runner in self._runners for p in runner.flat.parameters}
+        return {name: p for name, p in self._setup.module.named_parameters() if id(p) in trained}
+
+    def _check_header(self, saved: Mapping[str, Any]) -> None:
+        parts = ["agreement"] if is_complete(saved, self._progress.length) else ["agreement", "options"]
+        old, new = ({name: x for part in parts for name, x in each[part].items()} for each in (saved, self._header))
+        if differing := [name for name in old if new.get(name, old[name]) != old[name]]:
+            raise CheckpointError(
+                f"This loop and its checkpoint in {self._directory.path} differ in {differing[0]}, which was "
+                f"{old[differing[0]]!s:.200}. Restore that, or pass another out."
+            )
+
+    @torch.no_grad()
+    def _restore(self, header: Mapping[str, Any], content: dict[str, Any]) -> None:
+        saved = header["steps"]
+        path = self._directory.path
+        optimizers = self._setup.optimizers
+        if (len(content["optimizers"]), len(content["schedulers"])) != (len(optimizers), len(self._progress.schedules)):
+            raise CheckpointError(f"The checkpoint in {path} has other optimizers or schedulers than this.")
+        rates = self._list_rates()
+        for optimizer, state in zip(optimizers, content["optimizers"], strict=True):
+            load_optimizer(optimizer, state)
+            has_newly_loaded_state(optimizer)  # The strategy's state is loaded too.
+        for schedule, state in zip(self._progress.schedules, content["schedulers"], strict=True):
+            schedule.load_state_dict(state)
+        if is_complete(header, self._progress.length):
+            self._load_finished(content, saved)
+            text = f"The loop in {path} has finished at step {saved:,}, and the module now has its weights."
+        else:
+            current = self._read_state() if self._setup.shard_group else {}
+            tensors = restore_zeros(content["strategy"])
+            self._load_state({name: shard_like(current.get(name), x) for name, x in tensors.items()})
+            text = f"Resuming from step {saved:,} in {path}."
+            if self._progress.steps > saved:
+                text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
+        set_random_states(content["random"], self._device)
+        self._progress.restore(content["order"], saved)
+        if self._progress.workers.process == 0:
+            announce(text)
+            if rates != header["rates"]:
+                notice(f"The learning rates {rates} are ignored, since the checkpoint has the optimizer's settings.")
+
+    def _list_rates(self) -> list[float]:
+        groups = [group for optimizer in self._setup.optimizers for group in optimizer.param_groups]
+        return [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
+
+    def _load_finished(self, content: dict[str, Any], steps: int) -> None:
+        for runner in self._runners:
+            runner.end_at(steps)
+        for parameter, x in zip(self._list_trained().values(), content["parameters"].values(), strict=True):
+            to_local(parameter).copy_(x)
+        ModuleState(self._setup.module).load(content["buffers"])

@@ -1,0 +1,53 @@
+"""The arguments with which `spread` takes over parts of a loop: its end, its schedule and its checkpoints."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from anabranch.backup import has_backups
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.directory import LoopDirectory, is_complete
+from anabranch.integrations.spread.plan import LoopPlan, describe_agreement
+from anabranch.integrations.spread.schedule import Schedule
+from anabranch.models import extra_state
+from anabranch.utils.status import announce
+
+
+class LoopArguments:
+    """The arguments of `spread` that describe the loop, checked before it connects.
+
+    Args:
+        arguments: Those of `steps`, `scheduler`, `out`, `backup` and `agree` that were given.
+        site: The name that the site has at each start, or "".
+
+    Attributes:
+        plan: The loop's length, and what must agree.
+        schedules: The followers of its schedulers.
+        directory: The place of its checkpoints, if it has one.
+        is_finished: Whether its directory holds the end of its training.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], site: str) -> None:
+        plan = LoopPlan.of(arguments.get("steps"))
+        self.plan = replace(plan, agreement=describe_agreement(arguments.get("agree", {})))
+        schedulers = arguments.get("scheduler", [])
+        self.schedules = [Schedule(x) for x in (schedulers if isinstance(schedulers, list | tuple) else [schedulers])]
+        backup = str(arguments["backup"]) if "backup" in arguments else None
+        if backup is not None and "out" not in arguments:
+            raise UsageError("backup needs a directory for the checkpoints. Pass out too.")
+        self.directory = LoopDirectory(arguments["out"], site, backup) if "out" in arguments else None
+        self.is_finished = False
+        if self.directory:
+            extra_state.encode("scheduler", [schedule.state_dict() for schedule in self.schedules])  # to fail early
+            header = self.directory.read_newest_header()
+            self.plan = replace(
+                self.plan,
+                earlier_options=header.get("options", {}),
+                earlier_sites=header.get("sites", {}),
+                resumes=bool(header),
+                is_new=not header,
+            )
+            self.is_finished = is_complete(header, plan.steps)
+            if site and backup and not header and has_backups(backup):
+                announce(f"Only other sites have a backup at {backup}, so this one waits for their job.")
+                self.plan = replace(self.plan, may_start=False)
