@@ -120,6 +120,20 @@ def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
         assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
 
 
+def list_users(pattern):
+    """Return the source files outside `sites` that contain `pattern`."""
+    paths = (path for path in ROOT.rglob("*.py") if get_package(path) != "sites")
+    return {path.relative_to(ROOT).as_posix() for path in paths if re.search(pattern, path.read_text())}
+
+
+@pytest.mark.slow
+def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
+    calls = r"\.(find_due_step|report_step|report_length|_?membership\.agree_on_length)\("
+    assert list_users(calls) == {"strategies/sync/job_steps.py"}
+    assert not list_users(r"[-+] [\w.()]*step_offset|step_offset [-+]")
+    assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
+
+
 @pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     paths = {".".join(p.relative_to(ROOT.parent).with_suffix("").parts): p for p in ROOT.rglob("*.py")}

@@ -121,9 +121,8 @@ class EpochEvaluation:
         if measured.terms < 0:
             raise MeasureStopped
         by_labels = self._take_loss_by_labels(comm)
-        if by_labels is not None and not math.isclose(
-            by_labels * loss.terms, loss.total, rel_tol=1e-12
-        ):  # not rounding
+        # A difference by rounding alone must not change the result.
+        if by_labels is not None and not math.isclose(by_labels * loss.terms, loss.total, rel_tol=1e-12):
             loss = loss._replace(total=by_labels * loss.terms)
         return measured if self._measure else loss, loss
 
