@@ -16,6 +16,7 @@ from anabranch.errors import UsageError
 from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.joined import JoinedTrainer, Length
 from anabranch.models import extra_state
+from anabranch.strategies.sync import tuner
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 
@@ -51,6 +52,27 @@ def site():
     coordinator = Coordinator()
     yield {"join": coordinator.address, "min_sites": 2}
     coordinator.stop()
+
+
+def test_auto_chooses_for_the_length_on_which_the_sites_have_agreed(site, monkeypatch):
+    lengths = set()
+    choose = tuner.choose
+    monkeypatch.setattr(tuner, "choose", lambda x, given: lengths.add(x.steps) or choose(x, given))
+
+    def run(name, steps):
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        job = JoinedTrainer(Length(steps, 4, False), {})
+        with anabranch.spread(model, optimizer, "auto", every=1, steps=job.make_plan(), site=name, **site) as replica:
+            job.enter(replica)
+            for row in replica.batches(make_rows(name)):
+                optimizer.zero_grad()
+                model(**row)["loss"].backward()
+                optimizer.step()
+
+    for each in [start(run, "east", 4), start(run, "west", 16)]:
+        each.result(scale_timeout(60))
+    assert lengths == {16}
 
 
 def test_early_stopping_sees_the_mean_and_stops_all_sites(site, tmp_path):

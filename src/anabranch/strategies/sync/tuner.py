@@ -155,6 +155,7 @@ class Tuner(Chooser):
     is_fixed = False
 
     def __init__(self, task: Task, sites: ElasticGroup, weights: int, optimizer: str, given: Mapping[str, Any]) -> None:
+        self._task = task
         self._sites = sites
         self._given = given
         self._stored = torch.zeros(1, 1, _TEXT_BYTES, dtype=torch.uint8, device="cpu")
@@ -162,7 +163,7 @@ class Tuner(Chooser):
         sites.choice = self._stored.numpy().tobytes().rstrip(b"\0").decode()
         sites.proposed_choice = sites.choice or None
         super().__init__(self._parse(sites.choice) if sites.choice else choose_probe(weights, given))
-        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, task.total_steps, optimizer)
+        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer)
         self._review = Review(unmeasured._replace(is_on_cpu=task.objective.weights.is_cpu), given)
         self._members = set[str]()
         self._previous: Choice | None = None  # of the round whose times the next commit has
@@ -186,6 +187,8 @@ class Tuner(Chooser):
             self._report(commit)
 
     def _review_round(self, commit: Commit) -> Choice | None:
+        # Trainers agree on their length only after their strategies have started.
+        self._review.conditions = self._review.conditions._replace(steps=self._task.total_steps)
         members = set(commit.arrivals)
         if members != self._members:
             self._members = members
