@@ -220,3 +220,10 @@ def test_loop_trains_in_every_third_step(run, batches, evaluations, skip, make_s
     assert trace.rates == pytest.approx(whole.rates[::3])
     assert shares[:6] == [0.5, 0.5, 0, 0.5, 0.5, 0]
     assert trace.evaluations == evaluations
+
+
+@pytest.mark.parametrize("logging_steps", [5, 100])
+def test_trainers_final_loss_is_the_mean_of_the_steps_that_it_took(logging_steps, make_site, tmp_path, monkeypatch):
+    let_others_wait(monkeypatch)
+    model = run_trainer(make_site(), tmp_path, logging_steps=logging_steps)
+    assert model.output.training_loss == pytest.approx(sum(model.trace.losses) / 4)

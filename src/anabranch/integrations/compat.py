@@ -133,6 +133,12 @@ HAS_OWN_SCHEDULER = "_created_lr_scheduler"
 LAST_LOGGED_STEP = "_globalstep_last_logged"
 
 
+def scale_total_loss(trainer: Any, factor: float) -> None:
+    """Multiply the sum of all training losses, from which `trainer` computes its final `train_loss`."""
+    unlogged = trainer._tr_loss.item()
+    trainer._total_loss_scalar = (trainer._total_loss_scalar + unlogged) * factor - unlogged
+
+
 def get_output_folder(trainer: Any, trial: Any) -> str:
     """Return the folder for the checkpoints of `trainer`. In a hyperparameter search it is not `args.output_dir`."""
     return str(trainer._get_output_dir(trial))

@@ -23,6 +23,7 @@ from anabranch.integrations.compat import (
     RUN_EPOCH,
     SAVE_CHECKPOINT,
     get_output_folder,
+    scale_total_loss,
 )
 from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.joined import JoinedTrainer
@@ -84,6 +85,7 @@ class TrainerSite:
         self._trainer = trainer
         self._loader = loader
         self._first_step = trainer.state.global_step
+        self._skipped = 0
         self._began = time.time()
         self._last_step: int | None = None
         self._examples: int | None = None  # of an evaluation whose metrics have yet to be shared
@@ -143,6 +145,9 @@ class TrainerSite:
             )
         if trainer.args.load_best_model_at_end:
             self._agree_on_best()
+        steps = state.global_step - self._first_step
+        if 0 < self._skipped < steps:  # The trainer divides its loss by all steps.
+            scale_total_loss(trainer, steps / (steps - self._skipped))
         yield
 
     # Steps that the job has taken without this site.
@@ -152,6 +157,7 @@ class TrainerSite:
         if not _follows_metric(trainer.lr_scheduler):
             advance_scheduler(trainer.lr_scheduler, steps)
         trainer.state.global_step += steps
+        self._skipped += steps
         # The trainer divides its loss by the steps since then.
         setattr(trainer, LAST_LOGGED_STEP, getattr(trainer, LAST_LOGGED_STEP, 0) + steps)
         trainer.control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
