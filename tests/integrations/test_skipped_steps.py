@@ -97,7 +97,7 @@ def run_batches(site, folder, strategy=STRATEGY, after_step=lambda _: None, **op
     return model
 
 
-def run_trainer(site, folder, strategy=STRATEGY, checkpoint=None, **options):
+def run_trainer(site, folder, strategy=STRATEGY, checkpoint=None, callbacks=(), **options):
     import transformers
 
     from anabranch.integrations.transformers import SpreadCallback
@@ -122,9 +122,10 @@ def run_trainer(site, folder, strategy=STRATEGY, checkpoint=None, **options):
         train_dataset=rows,
         eval_dataset=rows,
         optimizers=model.make_both(),
-        callbacks=[SpreadCallback(strategy, **site)],
+        callbacks=[SpreadCallback(strategy, **site), *callbacks],
     )
     model.output = trainer.train(checkpoint)
+    model.history = trainer.state.log_history
     model.trace.evaluations = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
     return model
 
@@ -198,9 +199,9 @@ def override_is_skipped(monkeypatch):
     [
         (run_fit, [0, 3, 6, 9], [2, 4, 6, 8, 10, 12]),
         (run_batches, [0, 1, 2, 3], []),
-        (run_trainer, [0, 3, 6, 9], [4, 7, 10, 12]),
-        (run_trainer_for_best_model, [0, 3, 6, 9], [12]),
-        (run_lightning, [0, 1, 2, 3], [6, 12]),
+        (run_trainer, [0, 3, 6, 9], [3, 6, 9, 12]),
+        (run_trainer_for_best_model, [0, 3, 6, 9], [3, 6, 9, 12]),
+        (run_lightning, [0, 1, 2, 3], [3, 6, 9, 12]),
     ],
 )
 def test_loop_trains_in_every_third_step(run, batches, evaluations, skip, make_site, tmp_path, monkeypatch):
@@ -227,3 +228,33 @@ def test_trainers_final_loss_is_the_mean_of_the_steps_that_it_took(logging_steps
     let_others_wait(monkeypatch)
     model = run_trainer(make_site(), tmp_path, logging_steps=logging_steps)
     assert model.output.training_loss == pytest.approx(sum(model.trace.losses) / 4)
+
+
+def test_trainer_logs_with_its_next_step_if_that_was_due_in_a_skipped_one(make_site, tmp_path, monkeypatch):
+    let_others_wait(monkeypatch)
+    model = run_trainer(make_site(), tmp_path, logging_steps=3)
+    logged = {entry["step"]: entry["loss"] for entry in model.history if "loss" in entry}
+    assert list(logged) == [4, 7, 10]
+    assert logged[7] == pytest.approx(model.trace.losses[2])
+
+
+def test_late_evaluation_of_a_trainer_does_not_count_for_early_stopping(make_site, tmp_path, monkeypatch):
+    import transformers
+
+    let_others_wait(monkeypatch)
+    stopping = transformers.EarlyStoppingCallback(1)
+    options = {"metric_for_best_model": "loss", "greater_is_better": True}  # Each evaluation is worse.
+    model = run_trainer(make_site(), tmp_path, callbacks=[stopping], **options)
+    assert model.trace.evaluations == [3, 6, 9, 12]
+    assert stopping.early_stopping_patience_counter == 1
+
+
+def test_late_validation_in_lightning_neither_stops_nor_chooses_a_model(make_site, tmp_path, monkeypatch):
+    from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+
+    let_others_wait(monkeypatch)
+    saving = ModelCheckpoint(tmp_path, "{step}", monitor="loss", save_top_k=-1)
+    callbacks = [EarlyStopping("loss", min_delta=1e9, patience=1), saving]  # No validation is better than the first.
+    model = run_lightning(make_site(), tmp_path, callbacks=callbacks, enable_checkpointing=True)
+    assert model.trace.evaluations == [3, 6, 9, 12]
+    assert {path.name for path in tmp_path.glob("*.ckpt")} == {"step=6.ckpt", "step=12.ckpt"}

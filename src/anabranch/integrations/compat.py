@@ -159,6 +159,8 @@ def find_averaged_model(callback: object) -> nn.Module | None:
 # Lightning's loops have no hooks by which a site could skip steps, change the loaders or share its metrics.
 
 END_VALIDATION = "_on_evaluation_epoch_end"
+IS_VALIDATION_DUE = "_should_check_val_fx"
+SKIPS_SAVING = "_should_skip_saving_checkpoint"
 SKIPS_STOPPING_CHECK = "_should_skip_check"
 
 

@@ -109,6 +109,10 @@ class JoinedTrainer:
             )
         return is_new
 
+    def prepare_late_evaluation(self) -> None:
+        """Wait for the weights of an evaluation that the other sites have passed, and that thus decides nothing."""
+        self._progress.settle()
+
     def average(self, metrics: Mapping[str, float], examples: float) -> dict[str, float]:
         """Return the means of the `metrics` over the examples of all sites. Collective."""
         return self._workers.average(self._progress.steps, metrics, examples)

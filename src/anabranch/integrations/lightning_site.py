@@ -63,6 +63,8 @@ class LightningSite:
         self._loaders: Any = None
         self._shufflers = list[Shuffler]()
         self._is_new = True
+        self._owes_validation = False  # whether one was due in the steps that are being skipped
+        self._is_late = False  # whether the other sites have passed the running validation
         if job.steps != job.own.steps:
             attachment.replace(self._epoch, "max_steps", job.steps)
             attachment.replace(self._fit, "max_epochs", count_steps(job.steps, job.epoch_steps))
@@ -71,11 +73,15 @@ class LightningSite:
         attachment.intercept(self._fit, "on_advance_end", self._end_epoch)
         attachment.intercept(self._epoch, "advance", self._advance)
         attachment.intercept(self._epoch, "on_advance_end", self._end_batch)
+        attachment.intercept(self._epoch, compat.IS_VALIDATION_DUE, lambda check, x: check(x) or self._is_late)
         attachment.intercept(self._epoch, "update_lr_schedulers", self._update_schedulers)
         attachment.wrap(self._epoch.val_loop, "run", self._validating)
         attachment.wrap(self._epoch.val_loop, compat.END_VALIDATION, self._sharing_metrics)
         for callback in trainer.early_stopping_callbacks:
             attachment.intercept(callback, compat.SKIPS_STOPPING_CHECK, lambda check, x: check(x) or not self._is_new)
+        for callback in trainer.checkpoint_callbacks:
+            if getattr(callback, "monitor", None) and hasattr(callback, compat.SKIPS_SAVING):
+                attachment.intercept(callback, compat.SKIPS_SAVING, lambda check, x: check(x) or self._is_late)
 
     @property
     def _is_behind(self) -> bool:
@@ -130,10 +136,18 @@ class LightningSite:
                 self._epoch.update_lr_schedulers(interval, update_plateau_schedulers=False)
 
     def _end_batch(self, end: Any, fetcher: Any) -> None:
-        if not self._is_behind:
+        is_due = getattr(self._epoch, compat.IS_VALIDATION_DUE)
+        if self._is_behind:
+            self._owes_validation |= bool(is_due(fetcher))
+            if not compat.is_accumulating(self._epoch):
+                compat.count_logged_step(self._epoch)
+            return
+        self._is_late = self._owes_validation and not is_due(fetcher)
+        self._owes_validation = False
+        try:
             end(fetcher)
-        elif not compat.is_accumulating(self._epoch):
-            compat.count_logged_step(self._epoch)
+        finally:
+            self._is_late = False
 
     def _end_epoch(self, end: Any) -> None:
         if not self._is_behind:
@@ -156,6 +170,11 @@ class LightningSite:
 
     @contextmanager
     def _validating(self) -> Iterator[None]:
+        if self._is_late:  # Its metrics lack the other sites, so they neither stop training nor choose a model.
+            self._is_new = False
+            self._job.prepare_late_evaluation()
+            yield
+            return
         self._is_new = self._job.prepare_evaluation("val_check_interval")
         yield
         self._share_stop()

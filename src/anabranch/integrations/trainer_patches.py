@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from transformers import EarlyStoppingCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from anabranch.integrations.attachment import Attachment
@@ -90,6 +91,9 @@ class TrainerSite:
         self._last_step: int | None = None
         self._examples: int | None = None  # of an evaluation whose metrics have yet to be shared
         self._is_evaluating = False
+        self._postponed = set[str]()  # the actions that were due when the trainer could not take them
+        self._is_late = False  # whether the other sites have passed the evaluation that is requested
+        self._epoch_arguments: dict[str, Any] = {}
         self._decides = trainer.args.metric_for_best_model is not None
         self._shufflers = job.make_shufflers([loader], attachment.undo, trainer.args.data_seed or trainer.args.seed)
         if job.steps != job.own.steps:
@@ -152,6 +156,10 @@ class TrainerSite:
 
     # Steps that the job has taken without this site.
 
+    @property
+    def _is_behind(self) -> bool:
+        return bool(self._trainer.state.global_step < self._attachment.replica.steps)
+
     def _skip(self, steps: int) -> None:
         trainer = self._trainer
         if not _follows_metric(trainer.lr_scheduler):
@@ -164,6 +172,7 @@ class TrainerSite:
 
     def _run_or_skip_epoch(self, run_epoch: Any, *args: Any, **kwargs: Any) -> None:
         arguments = dict(zip(inspect.signature(run_epoch).parameters, args, strict=False)) | kwargs
+        self._epoch_arguments = arguments
         trainer = self._trainer
         reached = self._attachment.replica.steps
         end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"]
@@ -175,16 +184,26 @@ class TrainerSite:
         self._skip(min(end, reached) - trainer.state.global_step)
         if trainer.control.should_training_stop:  # The last evaluation and checkpoint are still due.
             self.request_actions(trainer.state.global_step - 1, ends_epoch=True)
-            trainer.control.should_log = False
-            others = (arguments[name] for name in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time"))
-            getattr(trainer, LOG_SAVE_EVALUATE)(None, None, *others)
+            self._evaluate_and_save()
 
     def _get_or_skip_batches(self, get_batches: Any, *args: Any, **kwargs: Any) -> Any:
         batches = get_batches(*args, **kwargs)
-        if self._trainer.state.global_step < self._attachment.replica.steps:
+        if self._is_behind:
             self._skip(1)
+            if not (self._is_behind or self._last_step is None or self._trainer.control.should_training_stop):
+                self.request_actions()  # The other sites may be waiting for this one's metrics at this very step.
+                self._evaluate_and_save()
             return [], None
         return ([], None) if self._trainer.control.should_training_stop else batches
+
+    def _evaluate_and_save(self) -> None:
+        """Do what the trainer does after a step. A log has to wait for the loss of the next."""
+        control = self._trainer.control
+        if control.should_log:
+            self._postponed.add("should_log")
+        control.should_log = False
+        names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
+        getattr(self._trainer, LOG_SAVE_EVALUATE)(None, None, *(self._epoch_arguments[name] for name in names))
 
     def request_actions(self, earlier: int | None = None, *, ends_epoch: bool = False) -> None:
         """Have the trainer log, evaluate and save if that was due in the job since the step `earlier`.
@@ -211,11 +230,13 @@ class TrainerSite:
             is_due = step > earlier and (step // period > earlier // period or (is_last and action != "should_log"))
             if action == "should_evaluate":
                 is_due &= args.eval_delay <= (step / period if strategy == "epoch" else step)
-                is_due &= is_last or step % period == 0 or not self._decides  # A late one would lack the other sites.
+                self._is_late = (is_due or action in self._postponed) and step % period != 0
             if strategy == "epoch" and has_other_epochs:
                 setattr(control, action, is_due or (getattr(control, action) and not ends_epoch))
             elif is_due and (strategy == "steps" or ends_epoch):
                 setattr(control, action, True)
+        while self._postponed:
+            setattr(control, self._postponed.pop(), True)
 
     # The metrics, and what is decided by them.
 
@@ -223,14 +244,35 @@ class TrainerSite:
     def _deciding(self) -> Iterator[None]:
         trainer = self._trainer
         if trainer.control.should_evaluate:
-            is_new = self._job.prepare_evaluation("eval_steps")
-            is_current = trainer.state.global_step >= self._attachment.replica.steps
-            is_last = trainer.state.global_step >= trainer.state.max_steps
-            trainer.control.should_evaluate = not self._decides or is_last or (is_new and is_current)
+            trainer.control.should_evaluate = self._prepare_evaluation()
         may_stop = self._decides and trainer.control.should_evaluate and not trainer.control.should_training_stop
         yield
         if may_stop:
             trainer.control.should_training_stop = self._job.share_stop(wants_stop=trainer.control.should_training_stop)
+
+    def _prepare_evaluation(self) -> bool:
+        """Return whether the trainer should now make the evaluation that it has requested, and decide by it."""
+        trainer = self._trainer
+        is_last = trainer.state.global_step >= trainer.state.max_steps
+        if self._is_behind and not is_last:  # The weights are already those of the job's step.
+            self._postponed.add("should_evaluate")
+            return False
+        if self._is_late and self._decides and not is_last:
+            self._evaluate_without_deciding()
+            return False
+        is_new = self._job.prepare_evaluation("eval_steps")
+        return not self._decides or is_last or (is_new and not self._is_behind)
+
+    def _evaluate_without_deciding(self) -> None:
+        """Log metrics that lack the other sites, and so must neither stop training nor choose the best model."""
+        handler = self._trainer.callback_handler
+        callbacks = handler.callbacks
+        handler.callbacks = [each for each in callbacks if not isinstance(each, EarlyStoppingCallback)]
+        try:
+            self._job.prepare_late_evaluation()
+            self._trainer.evaluate(ignore_keys=self._call.ignored_keys)
+        finally:
+            handler.callbacks = callbacks
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:
