@@ -148,9 +148,10 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
         yield run
         return
 
+    is_finished = folder.summary.exists()
+    awaits_admission = run.config.parallel.join is not None and not is_finished
+
     def start() -> Uploader:
-        is_finished = folder.summary.exists()
-        awaits_admission = run.config.parallel.join is not None and not is_finished
         bucket = _open_bucket(run.config)
         uploader = Uploader(bucket, folder.path, lambda: _find_states(folder), awaits_admission=awaits_admission)
         if not (is_finished or awaits_admission):
@@ -180,7 +181,7 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
         except Interrupted:
             finish()
             raise
-        if uploader:  # A site may have reached the end of its job without a step of its own.
+        if uploader and awaits_admission:  # A site may have reached the end of its job without a step of its own.
             uploader.take_over()
         finish()
 
