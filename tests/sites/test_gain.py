@@ -1,7 +1,10 @@
 """The gain in throughput that a site's summary gives."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from anabranch.sites.log import pace
 from anabranch.sites.log.pace import describe_balance
 
 
@@ -31,3 +34,22 @@ def test_batches_are_counted_if_one_size_is_unknown():
     text = describe_balance(log, "tokens")
     assert text.startswith("Shares of the batches: 50% at a, 50% at b.")
     assert "1.60 times as many batches" in text
+
+
+@pytest.mark.parametrize("every", [1, 4, 50])
+def test_steps_on_a_gpu_are_timed_with_their_queued_work(every, monkeypatch):
+    host = SimpleNamespace(now=0.0, waited=0.0, monotonic=lambda: host.now)
+    monkeypatch.setattr(pace, "time", host)
+    clock = pace.StepClock(0, lambda: host.waited, is_queued=True)
+    host.now += 30  # The first step compiles.
+    gpu_ends = 0.0
+    for step in range(1, 4 * every + 1):
+        host.now += 0.01
+        gpu_ends = max(gpu_ends, host.now) + 0.8
+        clock.count_step(is_skipped=False)
+        if step % every == 0:
+            host.now = gpu_ends
+            _, seconds = clock.end_round(0, step)
+            host.now += 5
+            host.waited += 5
+    assert seconds == pytest.approx(0.8, rel=0.02)

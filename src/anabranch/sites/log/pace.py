@@ -12,36 +12,57 @@ from anabranch.sites.log.verdicts import Arrival
 _STRETCHES = 7
 _MAX_SITES = 64
 _TIMED_STEPS = 31
+_STEPS_OF_ONE_ROUND = 11  # at most, so that a round with an evaluation does not move the median
 _IMBALANCE = 1.15  # Steps vary by less than this without a cause.
 
 
 class StepClock:
-    """A record of the steps that a site has taken and skipped since it was at that many `steps`.
+    """A record of the steps that a site has taken and skipped, and of their times.
 
-    `read_waits` returns the seconds for which the site has waited for others so far.
+    Args:
+        steps: The site's steps so far.
+        read_waits: Function that returns the seconds for which the site has waited for others so far.
+        is_queued: Whether the host only queues a step's work, as for a GPU. Most steps then seem short, and one that
+            waits for the device seems long. So each counts with the mean time of its round, whose start must wait for
+            the device.
     """
 
-    def __init__(self, steps: int, read_waits: Callable[[], float]) -> None:
+    def __init__(self, steps: int, read_waits: Callable[[], float], *, is_queued: bool = False) -> None:
         self._read_waits = read_waits
+        self._is_queued = is_queued
         self._first = (steps, 0)
         self._skipped = 0
         self._marks = dict[object, tuple[int, int]]()
         self._durations = deque[float](maxlen=_TIMED_STEPS)
+        self._last_seconds = 0.0
+        self._queued_steps = 0  # since the last round
+        self._queued_seconds = 0.0
         self.restart()
 
     def restart(self) -> None:
         """Let the next step begin now."""
         self._since = time.monotonic() - self._read_waits()
 
-    def count_step(self, *, is_skipped: bool) -> float:
-        """Count a step that has just ended, and return the seconds of the last one that was not skipped."""
+    def _take_seconds(self) -> float:
+        """Return the time since the last restart, without the waits, and restart."""
         began = self._since
         self.restart()
+        return round(max(0.0, self._since - began), 6)
+
+    def count_step(self, *, is_skipped: bool) -> float:
+        """Count a step that has just ended, and return the seconds of the last one that was not skipped."""
+        seconds = self._take_seconds()
         if is_skipped:
             self._skipped += 1
+            return self._last_seconds
+        is_first = not self._last_seconds
+        self._last_seconds = seconds
+        if self._is_queued and not is_first:  # The first step loads and compiles the kernels.
+            self._queued_steps += 1
+            self._queued_seconds += seconds
         else:
-            self._durations.append(round(max(0.0, self._since - began), 6))
-        return self._durations[-1] if self._durations else 0.0
+            self._durations.append(seconds)
+        return seconds
 
     def forget_fragments(self) -> None:
         """Count the steps of all fragments from the oldest of their last rounds, since others now replace them."""
@@ -53,7 +74,17 @@ class StepClock:
         earlier_steps, earlier_skipped = self._marks.get(fragment, self._first)
         self._marks[fragment] = (steps, self._skipped)
         share = 1 - (self._skipped - earlier_skipped) / max(1, steps - earlier_steps)
+        if self._is_queued:
+            self._count_queued()
         return share, statistics.median_low(self._durations or [0.0])
+
+    def _count_queued(self) -> None:
+        self._queued_seconds += self._take_seconds()
+        if self._queued_steps:
+            mean = round(self._queued_seconds / self._queued_steps, 6)
+            self._durations.extend([mean] * min(self._queued_steps, _STEPS_OF_ONE_ROUND))
+        self._queued_steps = 0
+        self._queued_seconds = 0.0
 
 
 class Effort(NamedTuple):

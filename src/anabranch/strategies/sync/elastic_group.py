@@ -171,7 +171,8 @@ class ElasticGroup:
         self._roles = roles
         self.interruption = Interruption(task, roles)
         self._spans = list[range]()
-        self.steps.begin_task(task.steps, self.place.offset)
+        self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
+        self.steps.begin_task(task.steps, self.place.offset, is_queued=self._gpu is not None)
         settings = self.membership.settings
         layout = Layout(shapes, settings.site, settings.site_rank)
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
@@ -342,7 +343,7 @@ class ElasticGroup:
         elif self._layout is None:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        work = self.steps.end_round(span, steps)
+        work = self.steps.end_round(span, steps)  # The norm has waited for the GPU.
         arrival = Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.place.is_last else REGULAR,
@@ -367,6 +368,8 @@ class ElasticGroup:
     def finish_round(self, pending: Round) -> tuple[Any, float]:
         """Return the result of a round, and the mean weight of its members."""
         self._in_flight = None
+        if not (pending.replay or pending.future.done()):
+            self._finish_queued_work()
         result, weight = self.membership.finish_round(pending)
         self.interruption.end_round()
         self._left_out = self._left_out + 1 if self.membership.is_left_out else 0
@@ -379,6 +382,11 @@ class ElasticGroup:
         self._store_position()
         self._has_new_round = True
         return self.statistics.take_from(result), weight
+
+    def _finish_queued_work(self) -> None:
+        """Wait for the GPU, whose work would otherwise pass for a wait for the other sites."""
+        if self._gpu is not None:
+            torch.cuda.current_stream(self._gpu).synchronize()
 
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""

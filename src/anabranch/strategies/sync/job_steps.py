@@ -59,13 +59,19 @@ class JobSteps:
 
     # The present task.
 
-    def begin_task(self, steps: int, offset: int) -> None:
-        """Count from now on for a task that has taken `steps` steps, and whose step 0 is the job's step `offset`."""
+    def begin_task(self, steps: int, offset: int, *, is_queued: bool = False) -> None:
+        """Count the steps of another task from now on.
+
+        Args:
+            steps: The steps that it has already taken.
+            offset: The job's step at its step 0.
+            is_queued: Whether it trains on a device for which the host only queues the work.
+        """
         membership = self._membership
         self._offset = offset
         self._due_step = 0
         self._polled_step = steps
-        self._clock = StepClock(steps, lambda: membership.waited)
+        self._clock = StepClock(steps, lambda: membership.waited, is_queued=is_queued)
 
     def to_job_step(self, steps: int) -> int:
         """Return the step of the job at which the task has taken `steps` steps."""
