@@ -85,6 +85,17 @@ def test_early_site_with_a_shorter_text_adopts_a_language_model_and_its_derived_
     assert f"--model={GPT}" in job.run("status --token-file monitor.token")
 
 
+def test_sharded_site_adopts_split_batches_and_accumulates_its_share(job, tmp_path):
+    (tmp_path / "book.txt").write_text("The river splits and joins again. " * 150)
+    recipe = f"book.txt --model {GPT} --max-steps 40 --batch-size 12 --lr 0.01 --strategy averaging --every 2"
+    job.finish(job.train(f"{recipe} --split-batches"), job.join("book.txt --batch-size 4", 2))
+    assert "each batch of 12 examples by their speeds. This site computes at most 4 at once" in job.read("west")
+    job.run(f"train {recipe} --out alone")
+    alone, *sites = (run.read_summary() for run in (RunDirectory(tmp_path / "alone"), *job.runs.values()))
+    assert sum(site["tasks"][0]["examples"] for site in sites) == alone["tasks"][0]["examples"]
+    assert sites[0]["test_loss"] < 2
+
+
 def write_images(folder, counts, seed):
     """Write noisy images, each with a bright stripe at one of two places that its class has."""
     rng = np.random.default_rng(seed)

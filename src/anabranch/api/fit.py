@@ -66,6 +66,7 @@ def fit(
     site: str | None = None,
     min_sites: int | None = None,
     start_sites: int | None = None,
+    split_batches: bool | None = None,
     deadline: float | None = None,
     partitioned: bool = False,
     partition: str | None = None,
@@ -227,6 +228,8 @@ def fit(
             Default: the name in the token.
         min_sites: Number of sites below which the job saves and waits. Default: 1.
         start_sites: Number of sites for which the job waits at its start. It then continues with `min_sites`.
+        split_batches: Whether the sites divide each batch by their speeds. The first site's batch is then the job's,
+            and at a later site `batch_size` only limits what it computes at once.
         deadline: Seconds after which a slow site ends its round with the steps taken so far. Default: no limit.
         partitioned: Whether each rank passes only its own shard as `data`. Otherwise every rank passes the full
             dataset, which is divided among the workers.

@@ -190,11 +190,16 @@ class TrainerSite:
         batches = get_batches(*args, **kwargs)
         if self._is_behind:
             self._skip(1)
-            if not (self._is_behind or self._last_step is None or self._trainer.control.should_training_stop):
-                self.request_actions()  # The other sites may be waiting for this one's metrics at this very step.
-                self._evaluate_and_save()
+            self._end_skipping()
             return [], None
         return ([], None) if self._trainer.control.should_training_stop else batches
+
+    def _end_skipping(self) -> None:
+        """Once the trainer has caught up, do what was due. The other sites may wait for its metrics at this step."""
+        has_trained = self._last_step is not None
+        if has_trained and not (self._is_behind or self._trainer.control.should_training_stop):
+            self.request_actions()
+            self._evaluate_and_save()
 
     def _evaluate_and_save(self) -> None:
         """Do what the trainer does after a step. A log has to wait for the loss of the next."""

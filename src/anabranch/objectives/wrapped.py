@@ -104,11 +104,14 @@ class Accumulated(Wrapped):
 
     Args:
         objective: Objective that computes the gradient of one minibatch.
-        parts: Number of minibatches, of nearly equal size. A batch with fewer examples is split into single examples.
+        parts: Number of minibatches, of nearly equal size, or a function that returns it for each batch. A batch with
+            fewer examples is split into single examples.
         counter: Rule that weights the minibatches by their labels. Without it, they count equally.
     """
 
-    def __init__(self, objective: Objective, parts: int, counter: LabelCounter | None = None) -> None:
+    def __init__(
+        self, objective: Objective, parts: int | Callable[[], int], counter: LabelCounter | None = None
+    ) -> None:
         super().__init__(objective)
         self._parts, self._counter = parts, counter
         self._sum = torch.zeros_like(objective.weights)
@@ -127,7 +130,8 @@ class Accumulated(Wrapped):
         return self._accumulate(batch, ready)
 
     def _accumulate(self, batch: Batch, ready: GradientReadyCallback | None) -> tuple[float, Tensor]:
-        parts = batch.split(min(self._parts, len(batch)))
+        count = self._parts() if callable(self._parts) else self._parts
+        parts = batch.split(min(count, len(batch)))
         sizes: Sequence[float] = [len(part) for part in parts]
         weights = None
         if self._counter:

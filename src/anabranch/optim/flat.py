@@ -1,6 +1,7 @@
 """`FlatOptimizer`, which applies a torch.optim optimizer and its schedule to one flat tensor."""
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -28,6 +29,7 @@ Shapes = Sequence[torch.Size]
 AHEAD = "ahead"
 """The optimizer state key for η μ (learning rate times momentum) of the last Nesterov step."""
 
+_NORMALIZING = (torch.optim.Adam, getattr(torch.optim, "Muon", torch.optim.Adam))  # torch has Muon since 2.9.
 _SKIPPED = "skipped"  # The key in Adam's state for the number of steps that each parameter has skipped.
 
 
@@ -60,9 +62,12 @@ class FlatOptimizer:
 
     Attributes:
         norm_mode: When to record the gradient's norm for `take_norm`.
+        rate_factor: A factor on the learning rate of Adam and Muon. Neither a schedule nor a checkpoint sees it, and
+            the weight decay of a step stays the same.
     """
 
     norm_mode: NormMode = "clipped"
+    rate_factor = 1.0
     _norm: Tensor | None = None
     _partition: Partition | None = None  # If it is set, `_weights` and `_sizes` describe only this rank's slice.
 
@@ -175,10 +180,36 @@ class FlatOptimizer:
                 self._norm = norm if self._norm is None else self._norm
             elif self._needs_norm:
                 self._norm = length(gradient)
-            self._update(gradient, skip)
+            with self._raising_rates() if self.rate_factor != 1 else nullcontext():
+                self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
         self.advance_step()
+
+    @property
+    def normalizes_steps(self) -> bool:
+        """Whether `rate_factor` has any effect."""
+        return any(isinstance(each, _NORMALIZING) for each in self._optimizers)
+
+    @contextmanager
+    def _raising_rates(self) -> Iterator[None]:
+        earlier = []
+        for optimizer in self._optimizers:
+            for group in optimizer.param_groups if isinstance(optimizer, _NORMALIZING) else ():
+                earlier.append((group, {name: group[name] for name in ("lr", "weight_decay")}))
+                group["lr"] = group["lr"] * self.rate_factor
+                if group.get("decoupled_weight_decay", True):  # Otherwise the decay is a part of the gradient.
+                    group["weight_decay"] /= self.rate_factor
+        try:
+            yield
+        finally:
+            for group, values in earlier:
+                group.update(values)
+
+    @property
+    def _decay(self) -> float:
+        """The fraction by which the rule's weight decay shrinks a weight, within an update."""
+        return self.learning_rate * self._rule.weight_decay / self.rate_factor
 
     @property
     def _needs_norm(self) -> bool:
@@ -425,7 +456,7 @@ class FlatOptimizer:
             return
         for index, part in enumerate(torch.split(self._weights, self._sizes)):
             if len(self._shapes[index]) > 1 and index not in skip:
-                part.mul_(1 - self.learning_rate * self._rule.weight_decay)
+                part.mul_(1 - self._decay)
 
     def _store_velocity(self, gradient: Tensor) -> None:
         """Store `gradient` as the momentum buffer while momentum is 0, in case the schedule raises momentum later.

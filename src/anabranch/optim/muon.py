@@ -114,7 +114,7 @@ class Muon(FlatOptimizer):
         def apply_update(index: int, update: Tensor) -> None:
             matrix = weights[index].view(update.shape)
             if self._rule.decay == "all":
-                matrix.mul_(1 - self.learning_rate * self._rule.weight_decay)
+                matrix.mul_(1 - self._decay)
             matrix.add_(update, alpha=-self.learning_rate * (_ADAMW_RMS * math.sqrt(max(shapes[index]))))
 
         # In a sharded update, the matrices of the other ranks have the size 0 here.

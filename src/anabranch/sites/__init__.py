@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import StepClock, describe_balance
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
+    from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share
     from anabranch.sites.log.verdicts import Arrival
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
@@ -118,6 +119,8 @@ __all__ = [
     "choose_beat_seconds",
     "compare_properties",
     "describe_balance",
+    "divide_batch",
+    "divide_equally",
     "explain_differences",
     "find_coordinator",
     "find_relay",
@@ -128,6 +131,7 @@ __all__ = [
     "get_size",
     "hash_text",
     "is_relay_address",
+    "locate_share",
     "make_definition_error",
     "make_token",
     "merge_histories",
@@ -147,6 +151,7 @@ export_lazily(
         "sites.log.origins": "UNKNOWN_MODEL",
         "sites.log.pace": "StepClock describe_balance",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
+        "sites.log.shares": "divide_batch divide_equally locate_share",
         "sites.log.verdicts": "Arrival",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",

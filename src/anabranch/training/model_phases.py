@@ -30,6 +30,7 @@ from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.registry.catalogue import name_of
 from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.runtime.task_state import OBJECTIVE
 from anabranch.training.allreduce import open_allreduce
 from anabranch.training.backend import Backend
@@ -67,10 +68,13 @@ from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
-from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.formatting import format_count, format_memory_size
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
-from anabranch.utils.status import logger
+from anabranch.utils.status import log_wrapped, logger
+from anabranch.utils.torch_compat import is_batch_norm
+
+_LEAST_WITH_BATCH_NORM = 4  # It needs two examples, and a batch of an epoch may have only half the full size.
 
 
 @dataclass(frozen=True)
@@ -235,7 +239,13 @@ class ModelWorkload:
         rows = place_on_device(with_prefetching(rows, prefetcher), run.numerics.device)
         if name := run.config.parallel.site:
             shard = make_site_shard(
-                rows, name, phase.batch, run.seed, run.numerics.weight_dtype, is_first=self.backend.is_leader
+                rows,
+                name,
+                phase.batch,
+                run.seed,
+                run.numerics.weight_dtype,
+                is_first=self.backend.is_leader,
+                order_site=run.config.parallel.order_site,
             )
         elif run.dataset.partitions:
             shard = Shard.from_local_data(
@@ -327,10 +337,26 @@ class ModelPhases(ResolvedPhases):
             self._pretrain(phase, comm)
         _warn_if_workers_differ(phase.plan.strategy, self.model if self.network is None else self.network, comm)
 
+    def _split_batches(self, phase: Phase[Any], module: torch.nn.Module) -> tuple[Phase[Any], BatchShare | None]:
+        """Return `phase` with the accumulation that the whole batch needs here, and this site's part of the batch."""
+        options = self._run.config.parallel
+        if not (self._site and options.split_batches):
+            return phase, None
+        microbatch = options.microbatch_size or phase.batch // phase.plan.accumulate
+        has_batch_norm = any(map(is_batch_norm, module.modules()))
+        share = BatchShare(phase.batch, microbatch, _LEAST_WITH_BATCH_NORM if has_batch_norm else 1)
+        limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
+        log_wrapped(f"The sites split each batch of {format_count(phase.batch, 'example')} by their speeds.{limit}")
+        return replace(phase, plan=replace(phase.plan, accumulate=share.count_microbatches())), share
+
     def _pretrain(self, phase: Phase[Any], comm: Communicator) -> None:
         assert isinstance(self.model, DBN)
         run, options = self._run, self._run.config.training
-        shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.matmul_dtype)
+        phase, share = self._split_batches(phase, self.model)
+        if share:
+            phase = replace(phase, plan=replace(phase.plan, count_minibatches=share.count_microbatches))
+        shard = self._workload.make_shard(phase, comm, self._prefetcher)
+        shard = replace(shard, dtype=run.numerics.matmul_dtype, share=share)
         if comm.rank == 0:
             warn_about_length(run.config, phase.plan.strategy, phase.plan.stopping, shard.steps)
         likelihood_monitor = None
@@ -363,6 +389,7 @@ class ModelPhases(ResolvedPhases):
     def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
         run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
         assert network is not None
+        phase, share = self._split_batches(phase, self._replica.get_full_model(network))
         evaluation, eval_every = None, run.config.training.eval_every
         has_metrics = (
             self._evaluator.classifies
@@ -394,9 +421,10 @@ class ModelPhases(ResolvedPhases):
             plan = plan.with_weighted_loss()
         if restored := journal.restored(name):
             unfreeze_trained(network, restored.tensors, OBJECTIVE)
-        shard = self._workload.make_shard(phase, comm, self._prefetcher)
+        shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), share=share)
         if isinstance(network, ShardedNetwork) and run.model.is_language_model and not self._prefetcher:
-            shard = replace(shard, source=OwnRows(shard.source, network.comm.rank, network.comm.size, plan.accumulate))
+            minibatches = share.count_microbatches if share else plan.accumulate
+            shard = replace(shard, source=OwnRows(shard.source, network.comm.rank, network.comm.size, minibatches))
         journal.adapt_restored(name, partial(adapt_checkpoint, config=run.config, shard=shard))
         if name == TRAINING and comm.rank == 0:
             warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)

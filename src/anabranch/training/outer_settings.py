@@ -61,7 +61,7 @@ def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> 
     if config["carry"]:
         schedule = Choice(every, 1, 1 if config["delay"] is None else config["delay"], config["compress"] or "fp4")
         name = "" if isinstance(config.training.optimizer, ReplacedOptimizer) else config.training.optimizer
-        rate, momentum = with_outer_settings(schedule, sites, steps, name, {})[-2:]
+        rate, momentum = with_outer_settings(schedule, 1 if parallel.split_batches else sites, steps, name, {})[-2:]
     elif config.run.behavior.suited_period:
         rate, momentum = choose_outer_settings(rounds, sites, every)
     else:

@@ -99,7 +99,7 @@ def evaluation_batch_size(config: Config, examples: int | None = None) -> int | 
     The memory that such a module needs is unknown, but a process's part of a training batch is known to fit. `examples`
     is the size of the training set. Dividing it evenly among workers and steps can make the batches smaller.
     """
-    size = config.training.batch_size
+    size = config.parallel.microbatch_size or config.training.batch_size
     if config.model.description.is_built_in or size is None:
         return None
     if examples is not None:

@@ -128,6 +128,7 @@ class Pretraining:
         temperatures: Number of temperatures for parallel tempering (see `MaximumLikelihood`).
         init_bias_from_data: Whether to initialize the visible biases from the feature means.
         keep_best: Whether each layer keeps the weights of its epoch with the lowest error.
+        count_minibatches: Function that returns fewer than `accumulate` while a site has only a part of the batch.
     """
 
     strategy: Strategy
@@ -144,6 +145,7 @@ class Pretraining:
     temperatures: int = 1
     init_bias_from_data: bool = False
     keep_best: bool = False
+    count_minibatches: Callable[[], int] | None = None
 
     def __post_init__(self) -> None:
         check_settings(self.k, self.chains, self.weight_cost)
@@ -304,7 +306,7 @@ class HiddenActivations(WrappedRows):
 
 def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:
     objective = _build_minibatch_objective(rbm, plan)
-    return Accumulated(objective, plan.accumulate) if plan.accumulate > 1 else objective
+    return Accumulated(objective, plan.count_minibatches or plan.accumulate) if plan.accumulate > 1 else objective
 
 
 def _build_minibatch_objective(rbm: RBM, plan: Pretraining) -> Objective:

@@ -142,7 +142,8 @@ def list_changeable(directory: RunDirectory, stored: Config, requested: Config) 
     if (capabilities and not trains_by_steps(capabilities)) or None in (stored["learning_rate"], stored["batch_size"]):
         return []
     has_function = isinstance(stored.training.optimizer, ReplacedOptimizer)  # That function sets the rate.
-    return ["max_steps", "epochs", "batch_size", "accumulate", *([] if has_function else ["learning_rate"])]
+    batch = [] if stored.parallel.split_batches else ["batch_size", "accumulate"]  # Those are then the whole job's.
+    return ["max_steps", "epochs", *batch, *([] if has_function else ["learning_rate"])]
 
 
 def adopt_changes(directory: RunDirectory, requested: Config, stored: Config) -> Config:
@@ -152,6 +153,8 @@ def adopt_changes(directory: RunDirectory, requested: Config, stored: Config) ->
     """
     if (source := requested.model.init_from) and (stored.model.init_from or "").rpartition(":")[0] == source:
         requested = requested.with_options(init_from=stored.model.init_from)
+    if stored.parallel.split_batches and requested["batch_size"] not in (None, stored["batch_size"]):
+        requested = requested.with_options(microbatch_size=requested["batch_size"], batch_size=stored["batch_size"])
     if requested.training.seed == stored.training.seed or not list_changeable(directory, stored, requested):
         return requested
     return requested.with_options(seed=stored.training.seed, order_seed=requested.training.seed)

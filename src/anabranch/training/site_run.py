@@ -85,10 +85,15 @@ _RESULT_SECONDS = 60.0
 _SLOWER = 10  # times as long as this site's, another's evaluation may take
 
 
-def make_site_shard(rows: Rows, name: str, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool) -> Shard:
-    """Return the data of the site `name`. The batch of each step depends on nothing else, so a restart repeats none."""
+def make_site_shard(
+    rows: Rows, name: str, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool, order_site: str | None = None
+) -> Shard:
+    """Return the data of the site `name`. The batch of each step depends on nothing else, so a restart repeats none.
+
+    In a job that splits its batches, all sites draw those of the `order_site`.
+    """
     numbers, parts = parse_site_part(name) or (range(1), 1)
-    seed = seed if parts > 1 else derive_seed(seed, zlib.crc32(name.encode()))
+    seed = seed if parts > 1 else derive_seed(seed, zlib.crc32((order_site or name).encode()))
     ranks = [cast(Communicator, SimpleNamespace(rank=number, size=parts)) for number in numbers]
     shard, *others = (Shard.for_rank(rows, rank, batch, seed, dtype) for rank in ranks)
     if others and shard.ordered:
@@ -96,7 +101,7 @@ def make_site_shard(rows: Rows, name: str, batch: int, seed: int, dtype: torch.d
     if others:
         members = concatenate([each.members for each in (shard, *others)])
         shard = replace(shard, members=members, total=len(members), size=1)
-    if shard.ordered and parts == 1 and is_first:
+    if shard.ordered and parts == 1 and is_first and not order_site:
         notice(
             "A stream is read in its own order, so sites with the same stream would train on the same examples. Give "
             "each site its own stream, or name the sites 0/N, 1/N and so on, to divide it."

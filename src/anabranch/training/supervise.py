@@ -143,7 +143,9 @@ def supervise(
         counter=plan.counter,
     )
     if plan.accumulate > 1:
-        objective = Accumulated(objective, plan.accumulate, plan.counter)
+        objective = Accumulated(
+            objective, shard.share.count_microbatches if shard.share else plan.accumulate, plan.counter
+        )
     if plan.counter:
         objective = Counted(objective, plan.counter)
     watcher = journal if isinstance(journal, NullJournal) else NullJournal()

@@ -52,7 +52,7 @@ ADVANCED = {
 SPECIAL = {
     "sites": (
         "Sites that start separately, and may fail and join",
-        "join token-file site start-sites min-sites deadline wait-for-job",
+        "join token-file site start-sites split-batches min-sites deadline wait-for-job",
     ),
     "model-parallel": ("Model parallelism", "model-parallel parallelism microbatches recompute cluster"),
     "parameter-server": ("Parameter server of asynchronous strategies", "server shards copies reassign"),
@@ -117,7 +117,9 @@ OVERVIEWS = {
         ("Training", "data target model epochs max-steps batch-size learning-rate backend", True),
     ],
 }
-_NO_SITE = dict.fromkeys(("join", "token-file", "site", "start-sites", "min-sites", "deadline", "backup"))
+_NO_SITE = dict.fromkeys(
+    ("join", "token-file", "site", "start-sites", "split-batches", "min-sites", "deadline", "backup")
+)
 # The options that mean something else than in `train`. None hides one that the command rejects.
 _CHANGED: dict[str, dict[str, tuple[str, str] | None]] = {
     "simulate": {

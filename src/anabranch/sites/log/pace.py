@@ -25,14 +25,18 @@ class StepClock:
         is_queued: Whether the host only queues a step's work, as for a GPU. Most steps then seem short, and one that
             waits for the device seems long. So each counts with the mean time of its round, whose start must wait for
             the device.
+
+    Attributes:
+        timed_steps: The number of steps since the start, or since `forget_times`.
     """
 
     def __init__(self, steps: int, read_waits: Callable[[], float], *, is_queued: bool = False) -> None:
         self._read_waits = read_waits
         self._is_queued = is_queued
-        self._first = (steps, 0)
-        self._skipped = 0
-        self._marks = dict[object, tuple[int, int]]()
+        self.timed_steps = 0
+        self._first: tuple[int, float] = (steps, 0)
+        self._skipped: float = 0
+        self._marks = dict[object, tuple[int, float]]()
         self._durations = deque[float](maxlen=_TIMED_STEPS)
         self._last_seconds = 0.0
         self._queued_steps = 0  # since the last round
@@ -49,12 +53,14 @@ class StepClock:
         self.restart()
         return round(max(0.0, self._since - began), 6)
 
-    def count_step(self, *, is_skipped: bool) -> float:
-        """Count a step that has just ended, and return the seconds of the last one that was not skipped."""
+    def count_step(self, *, is_skipped: bool, fraction: float = 1) -> float:
+        """Count a step on that `fraction` of a batch, and return the seconds of the last one that was not skipped."""
         seconds = self._take_seconds()
         if is_skipped:
             self._skipped += 1
             return self._last_seconds
+        self._skipped += 1 - fraction
+        self.timed_steps += 1
         is_first = not self._last_seconds
         self._last_seconds = seconds
         if self._is_queued and not is_first:  # The first step loads and compiles the kernels.
@@ -63,6 +69,13 @@ class StepClock:
         else:
             self._durations.append(seconds)
         return seconds
+
+    def forget_times(self) -> None:
+        """Note that the following steps have another size."""
+        self.timed_steps = 0
+        self._durations.clear()
+        self._queued_steps = 0
+        self._queued_seconds = 0.0
 
     def forget_fragments(self) -> None:
         """Count the steps of all fragments from the oldest of their last rounds, since others now replace them."""
@@ -133,10 +146,10 @@ def suggest_batches(efforts: Mapping[str, Effort]) -> dict[str, int]:
     return {} if all(batch == efforts[name].batch for name, batch in batches.items()) else batches
 
 
-def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
+def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str, *, is_split: bool = False) -> str:
     """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none.
 
-    If the batch size of a site is not known, they count batches instead.
+    If the batch size of a site is not known, they count batches instead. A job that `is_split` balances itself.
     """
     efforts = dict[str, Effort]()
     for entry in membership:
@@ -145,13 +158,15 @@ def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
         efforts = add_round(efforts, arrivals)
     if len(shares := compute_shares(efforts)) < 2:
         return ""
-    has_batches = all(effort.batch for effort in efforts.values())
+    has_batches = is_split or all(effort.batch for effort in efforts.values())
     if not has_batches:
         unit = "batches"
     listed = ", ".join(f"{share:.0%} at {name}" for name, share in sorted(shares.items()))
-    sentences = [f"Shares of the {unit}: {listed}.", describe_batches(suggest_batches(efforts))]
+    sentences = [f"Shares of the {unit}: {listed}.", "" if is_split else describe_batches(suggest_batches(efforts))]
     if gain := measure_gain(membership, has_batches=has_batches):
         verdict = "That is an upper bound: the loss gains less from a larger batch, and in a short run perhaps nothing"
+        if is_split:
+            verdict = "That is an upper bound, since a site that takes the whole batch computes more efficiently"
         if gain <= 1:
             verdict = "That site alone would probably finish sooner"
         sentences.append(

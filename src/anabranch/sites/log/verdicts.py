@@ -28,7 +28,9 @@ class Arrival(NamedTuple):
     the sum of its elements.
 
     The site has taken that `share` of the round's steps, each with `batch` examples (0 if that is not known) and in
-    `step_seconds`. `rate` is its learning rate, if the outer step depends on that.
+    `step_seconds`. In a job that splits its batches, `batch` is the site's present count, and `share` also makes up
+    for any other count earlier in the round, so it can exceed 1. `rate` is its learning rate, if the outer step depends
+    on that.
 
     Its previous round has taken `round_seconds` until the commit, of which `vote_seconds` came after the exchange.
     Both are 0 if that round was not typical. The coordinator answers the site in `round_trip` seconds.
@@ -80,7 +82,7 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
     after the previous round, or 0 if none is known.
     """
     # Weights for the size of each site's data already stand for its batches.
-    has_batches = all(arrival.batch and arrival.weight <= 1 for arrival in arrivals)
+    has_batches = all((arrival.batch or not arrival.share) and arrival.weight <= 1 for arrival in arrivals)
     examples = [arrival.share * (arrival.batch if has_batches else 1) for arrival in arrivals]
     most = max(examples, default=0)
     weights = []

@@ -109,9 +109,9 @@ class JobMonitor:
             "checkpoint_age": _find_least(rows, "checkpoint_age"),
             "backup_age": _find_least(rows, "backup_age"),
             "members": len(members),
-            "options": _read_options(definition, job.last.choice if job.last else ""),
+            "options": (options := _read_options(definition, job.last.choice if job.last else "")),
             "sites": rows,
-            "balanced_batches": suggest_batches(present),
+            "balanced_batches": {} if options.get("split_batches") else suggest_batches(present),
             "losses": [
                 {"round": number, "loss": statistics.fmean(losses.values())}
                 for number, losses in sorted(self._losses.items())

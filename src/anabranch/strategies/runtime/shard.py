@@ -20,6 +20,7 @@ from anabranch.data.wrapped_rows import (
     iter_row_batches,
 )
 from anabranch.errors import UsageError, flag
+from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
 
@@ -104,6 +105,7 @@ class Shard:
             them.
         step_offset: The steps by which the position in the data is ahead of the task's step, since the batch size has
             changed.
+        share: The part of each batch that is read, if this rank is a site of a job that splits its batches.
     """
 
     source: Rows
@@ -120,6 +122,7 @@ class Shard:
     largest: int = 0
     microbatches: int = 1
     step_offset: int = 0
+    share: BatchShare | None = None
 
     @classmethod
     def with_servers(
@@ -227,14 +230,31 @@ class Shard:
         # Prefetching stalls between two blocks.
         block = steps if isinstance(source, PrefetchingRows) and isinstance(order, Tensor) else sharding.BLOCK_STEPS
         for indices in iter_blocks(self.members, order, steps, start, block):
-            yield from self.read_batches(source, indices)
+            if self.share:
+                yield from self._read_share(source, indices, self.share)
+            else:
+                yield from self.read_batches(source, indices)
+
+    def _read_share(self, source: Rows, indices: Sequence[Tensor], share: BatchShare) -> Iterator[Batch]:
+        """Yield this site's part of each batch. Reading ahead begins again whenever that part has moved."""
+        done = 0
+        while done < len(indices):
+            positions = share.positions
+            for batch in self.read_batches(source, [share.select(index) for index in indices[done:]]):
+                yield batch
+                done += 1
+                if share.positions != positions:
+                    break
+            else:
+                return
 
     def read_batches(self, source: Rows, indices: Sequence[Tensor]) -> Iterator[Batch]:
         """Yield the training batch of `source` for each tensor of example indices."""
         if self.microbatches == 1:
             yield from iter_row_batches(source, indices, self.dtype)
             return
-        groups = [index.tensor_split(min(self.microbatches, len(index))) for index in indices]
+        microbatches = self.share.count_microbatches() if self.share else self.microbatches
+        groups = [index.tensor_split(min(microbatches, len(index))) for index in indices]
         batches = iter_row_batches(source, [part for group in groups for part in group], self.dtype)
         for index, group in zip(indices, groups, strict=True):
             parts = tuple(islice(batches, len(group)))

@@ -98,6 +98,7 @@ class Conditions(NamedTuple):
         processes: Number of processes that share the work of a round in the smallest site.
         is_on_cpu: Whether the steps run on the processors that also compress and send.
         all_processes: Number of processes of all sites, each of which the coordinator serves in every round.
+        is_split: Whether the sites divide one batch. A factor on the inner rate then replaces the outer settings.
     """
 
     weights: int
@@ -110,6 +111,7 @@ class Conditions(NamedTuple):
     processes: int = 1
     is_on_cpu: bool = False
     all_processes: int = 0
+    is_split: bool = False
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -124,7 +126,8 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
     given = given or {}
     shared = conditions._replace(sites=max(2, conditions.sites))
     best = max(_iter_candidates(shared, given), key=lambda choice: predict_speed_up(shared, choice))
-    return with_outer_settings(best, conditions.sites, conditions.steps, conditions.optimizer, given)
+    sites = 1 if conditions.is_split else conditions.sites
+    return with_outer_settings(best, sites, conditions.steps, conditions.optimizer, given)
 
 
 def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:

@@ -50,6 +50,7 @@ from anabranch.strategies.sync.interruption import Interruption
 from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
 from anabranch.strategies.sync.last_bits import Correction, apply_corrections, find_corrections
+from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.strategies.sync.site_mean import SiteMean
 from anabranch.strategies.sync.site_statistics import SiteStatistics
 from anabranch.utils.torch_compat import to_local
@@ -99,6 +100,7 @@ class ElasticGroup:
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
         fixed: The communicator of all sites, if their number is fixed.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
+        rate_factor: The factor on the inner learning rate, which makes up for the site's smaller part of the batch.
         choice: The settings that `auto` has in force, as JSON, or "".
         proposed_choice: Those that this site proposes for the rounds after its next, or None.
         statistics: The batch-norm statistics of all sites.
@@ -122,6 +124,7 @@ class ElasticGroup:
         self.steps = steps
         self.examples = examples
         self.learning_rate = 0.0
+        self.rate_factor = 1.0
         self.choice = ""
         self.awaits_load = False
         self.proposed_choice: str | None = None
@@ -172,7 +175,11 @@ class ElasticGroup:
         self.interruption = Interruption(task, roles)
         self._spans = list[range]()
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
-        self.steps.begin_task(task.steps, self.place.offset, is_queued=self._gpu is not None)
+        share = getattr(task.shard, "share", None)  # A user's own loop has no real shard.
+        self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
+        self._factor = RateFactor()
+        if share:
+            task.keep("rate factor", self._factor.state, scope="replicated")
         settings = self.membership.settings
         layout = Layout(shapes, settings.site, settings.site_rank)
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
@@ -205,6 +212,7 @@ class ElasticGroup:
             self.steps.report(self._task.steps)
             due_step = self.membership.enter(self._export, may_load=may_load, is_in_round=self.interruption.must_repeat)
             self.steps.start(due_step)
+            self._update_rate_factor()
             if not (self._task.steps or self.membership.is_following):
                 self.on_start()
 
@@ -383,6 +391,26 @@ class ElasticGroup:
         self._has_new_round = True
         return self.statistics.take_from(result), weight
 
+    def end_mean(self, mean: Tensor, span: range) -> None:
+        """Note the `mean` update of the weights in `span`, whose round has just finished. Collective."""
+        if not self.steps.share:
+            return
+        if last := self.membership.last:
+            [square] = self._add_over_shards((norm := compute_norm(mean)) * norm)
+            self._factor.add_round(last, square, len(span) / self._spans[-1].stop)
+        # A checkpoint or a newcomer may end a round early at one site, which then waits for the merge.
+        if self.interruption.is_synchronizing:
+            self._follow_commit()
+
+    def _follow_commit(self) -> None:
+        if self.membership.last or self.membership.has_left:
+            self.steps.follow_commit(self.membership.last)
+        self._update_rate_factor()
+
+    def _update_rate_factor(self) -> None:
+        if share := self.steps.share:
+            self.rate_factor = self._factor.compute(share.fraction)
+
     def _finish_queued_work(self) -> None:
         """Wait for the GPU, whose work would otherwise pass for a wait for the other sites."""
         if self._gpu is not None:
@@ -394,7 +422,11 @@ class ElasticGroup:
         self.replace_unusable_weights()
 
     def replace_unusable_weights(self) -> None:
-        """Take the common weights if this site's last update was left out, or if it has not trained for the round."""
+        """Take the common weights if this site's last update was left out, or if it has not trained for the round.
+
+        Call it where a delayed round is merged, since all sites then also take their new parts of the batch.
+        """
+        self._follow_commit()
         if self.membership.is_left_out or self.membership.is_following:
             self._task.objective.weights.copy_(self.get_common_weights())
 

@@ -21,6 +21,7 @@ class Interruption:
     Attributes:
         must_repeat: Whether the task was saved inside a synchronization, which it has yet to repeat.
         is_in_weights: Whether the memory of the model's weights holds the update.
+        is_synchronizing: Whether the strategy is within the call with which it ends a step.
     """
 
     def __init__(self, task: Any, roles: TensorRoles) -> None:
@@ -29,7 +30,7 @@ class Interruption:
         self._restored: dict[str, Tensor] = task.restored_tensors(UNFINISHED)
         self.must_repeat = "synchronization" in self._restored
         self.is_in_weights = False
-        self._is_synchronizing = False
+        self.is_synchronizing = False
         self._round_step: int | None = None
 
     def take_repeat(self) -> bool:
@@ -41,9 +42,9 @@ class Interruption:
     @contextmanager
     def synchronizing(self) -> Iterator[None]:
         """Wrap the call with which the strategy ends a step."""
-        self._is_synchronizing = True
+        self.is_synchronizing = True
         yield
-        self._is_synchronizing = False
+        self.is_synchronizing = False
 
     def begin_round(self, update: Tensor) -> int:
         """Note a round for `update`, and return its step. The first gets both from the checkpoint, if that has them."""
@@ -65,11 +66,11 @@ class Interruption:
         if has_diverged:  # Nothing of this site's own is worth keeping.
             return {name: x.where(x == UPDATE_ARRIVED, 0) for name, x in statuses.items()}
         tensors = {}
-        if self._is_synchronizing:
+        if self.is_synchronizing:
             tensors[f"{UNFINISHED}synchronization"] = torch.tensor(1, device="cpu")
         if self.is_in_weights:
             tensors[f"{UNFINISHED}update"] = task.objective.weights.to("cpu", copy=True)
-        elif self._round_step == task.steps and (self._is_synchronizing or is_ending):  # The strategy resends it.
+        elif self._round_step == task.steps and (self.is_synchronizing or is_ending):  # The strategy resends it.
             tensors |= {name: x.where(x != UPDATE_IN_FLIGHT, 0) for name, x in statuses.items()}
         elif self._round_step is not None:
             tensors[f"{UNFINISHED}round"] = torch.tensor(self._round_step, device="cpu")

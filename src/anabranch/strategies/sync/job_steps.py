@@ -2,7 +2,10 @@
 
 from typing import NamedTuple
 
-from anabranch.sites import Membership, StepClock
+from anabranch.sites import Commit, Membership, StepClock, divide_batch, divide_equally, locate_share
+from anabranch.strategies.runtime.batch_share import BatchShare
+
+_LEAST_TIMED_STEPS = 3  # The first step of a new size may compile or allocate.
 
 
 class Work(NamedTuple):
@@ -32,6 +35,7 @@ class JobSteps:
     Attributes:
         batch: The number of examples in each step of the present task, or 0 if that is not known.
         length: The step at which the job ends, or 0 if that is not known.
+        share: The site's part of each batch of the present task, if the job splits its batches.
     """
 
     def __init__(self, membership: Membership, batch: int = 0) -> None:
@@ -59,15 +63,17 @@ class JobSteps:
 
     # The present task.
 
-    def begin_task(self, steps: int, offset: int, *, is_queued: bool = False) -> None:
+    def begin_task(self, steps: int, offset: int, share: BatchShare | None = None, *, is_queued: bool = False) -> None:
         """Count the steps of another task from now on.
 
         Args:
             steps: The steps that it has already taken.
             offset: The job's step at its step 0.
+            share: Its part of each batch, if the job splits its batches.
             is_queued: Whether it trains on a device for which the host only queues the work.
         """
         membership = self._membership
+        self.share = share
         self._offset = offset
         self._due_step = 0
         self._polled_step = steps
@@ -86,15 +92,30 @@ class JobSteps:
         self._membership.report_step(self.to_job_step(steps))
 
     def start(self, due_job_step: int) -> None:
-        """Let the next step begin now that the site has entered. Those before `due_job_step` are skipped."""
+        """Let the next step begin now that the site has entered. Collective.
+
+        A site that still follows the job skips the steps before `due_job_step`, which is otherwise 0.
+        """
         self._due_step = self.to_task_step(due_job_step)
         self._clock.restart()
+        if not self.share:
+            return
+        site = self._membership.settings.site
+        job = self._membership.protocol.client.job
+        counts = dict[str, int]()
+        if job and not due_job_step and job.last and job.last.arrivals.keys() & set(job.members):
+            counts = divide_batch(self.share.batch, job.last.arrivals, self.share.least)
+        elif job and not due_job_step:  # The job begins or resumes, and no round has these sites.
+            counts = divide_equally(self.share.batch, job.members, self.share.least)
+        positions = locate_share(counts, site)
+        # The site's processes may have seen the job at different moments.
+        self._move_share(range(*self._membership.processes.broadcast(positions.start, positions.stop)))
 
     # The steps.
 
     def count(self, steps: int, *, is_skipped: bool = False) -> None:
         """Count the step with which the task has reached `steps`, and show it to the other sites. Collective."""
-        seconds = self._clock.count_step(is_skipped=is_skipped)
+        seconds = self._clock.count_step(is_skipped=is_skipped, fraction=self.share.fraction if self.share else 1)
         self._membership.report_step(self.to_job_step(steps), seconds)
         if not is_skipped:
             self.poll(steps)
@@ -106,15 +127,39 @@ class JobSteps:
             self._due_step = self.to_task_step(self._membership.find_due_step())
 
     def is_skipped(self, steps: int) -> bool:
-        """Return whether the step that follows `steps` steps is skipped, because the other sites are past it."""
-        return steps < self._due_step
+        """Return whether the step that follows `steps` steps is skipped, because the other sites are past it.
+
+        A site also skips while it has no part of the batch, which is so until its first round.
+        """
+        is_idle = self.share is not None and not (self.share.positions or self._membership.is_following)
+        return steps < self._due_step or is_idle
 
     # The rounds.
 
     def end_round(self, fragment: object, steps: int) -> Work:
         """Return the work since the last round of `fragment`, whose next round begins after `steps` steps."""
         share, step_seconds = self._clock.end_round(fragment, steps)
-        return Work(share, self.batch, step_seconds)
+        if not self.share:
+            return Work(share, self.batch, step_seconds)
+        count = len(self.share.positions)
+        is_timed = self._clock.timed_steps >= _LEAST_TIMED_STEPS
+        return Work(round(share / self.share.fraction, 6) if count else 0.0, count, step_seconds if is_timed else 0.0)
+
+    def follow_commit(self, commit: Commit | None) -> None:
+        """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.
+
+        All sites must call this at the same step, which is the one at which they apply that round.
+        """
+        if share := self.share:
+            site = self._membership.settings.site
+            counts = divide_batch(share.batch, commit.arrivals, share.least) if commit else {site: share.batch}
+            self._move_share(locate_share(counts, site))
+
+    def _move_share(self, positions: range) -> None:
+        assert self.share is not None
+        if len(positions) != len(self.share.positions):
+            self._clock.forget_times()
+        self.share.positions = positions
 
     def forget_fragments(self) -> None:
         """Note that the following rounds divide the weights in another way."""

@@ -53,6 +53,9 @@ class Rounds:
                 task.skip()
                 self.optimizer.advance_step()  # all workers follow one schedule
             else:
+                if task.sites and task.sites.steps.share and self.optimizer.normalizes_steps:
+                    self.optimizer.rate_factor = task.sites.rate_factor
+                    task.log_metrics({"rate factor": task.sites.rate_factor})
                 with self.balancer.measure_compute(batch) if self.balancer else nullcontext():
                     custom_step = self.descend
                     loss = (

@@ -38,6 +38,9 @@ class RoundRunner(Protocol):
     def finish_round(self, pending: Round) -> tuple[Any, float]:
         """Return the result of a round, and the mean weight of its members."""
 
+    def end_mean(self, mean: Tensor, span: range) -> None:
+        """Note the `mean` update of the weights in `span`, whose round has just finished."""
+
 
 @dataclass
 class _Part:
@@ -155,6 +158,7 @@ class SiteMean:
         if processes.has_copies and processes.any(is_smaller):
             complete = processes.join_copies
         _scatter(x, [(part.slices, part.values) for part in parts], weight, complete)
+        self._group.end_mean(x, self._span)
         staged.send_back()
         residuals = [(part.slices, part.residual) for part in parts if part.residual is not None]
         if residuals:

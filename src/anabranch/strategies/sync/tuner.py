@@ -163,7 +163,7 @@ class Tuner(Chooser):
         sites.choice = self._stored.numpy().tobytes().rstrip(b"\0").decode()
         sites.proposed_choice = sites.choice or None
         super().__init__(self._parse(sites.choice) if sites.choice else choose_probe(weights, given))
-        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer)
+        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer, is_split=bool(sites.steps.share))
         self._review = Review(unmeasured._replace(is_on_cpu=task.objective.weights.is_cpu), given)
         self._members = set[str]()
         self._previous: Choice | None = None  # of the round whose times the next commit has
@@ -259,7 +259,7 @@ def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[st
     if speed_up * pace > 1:
         return ""
     verdict = f"With these settings, site {get_name(fastest)} alone would probably finish sooner."
-    if speed_up > 1 and pace < _UNEQUAL_PACE:
+    if speed_up > 1 and pace < _UNEQUAL_PACE and not conditions.is_split:
         return (
             f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch, "
             f"about {pace:.0%} of its present one."

@@ -370,10 +370,29 @@ def _check_join(config: Config) -> None:
         )
 
 
+def _check_split_batches(config: Config) -> None:
+    """Reject options whose effect would change with a site's part of the batch."""
+    split = flag("split_batches")
+    if config.parallel.strategy == "allreduce":
+        raise UsageError(f"{split} needs a strategy with rounds. Use {flag('strategy', 'auto')}, or remove {split}.")
+    if config["weight_by_examples"]:
+        raise UsageError(f"{split} already weights each site by its examples. Remove {flag('weight_by_examples')}.")
+    if config.training.penalty:
+        raise UsageError(
+            f"{flag('penalty')} is divided by the size of a site's batch, which {split} changes. Use "
+            f"{flag('weight_decay')} instead."
+        )
+
+
 def _check_site(config: Config) -> None:
     """Reject options that do not suit a site of a job, or that only a site can use."""
     parallel, join = config.parallel, flag("join")
     if parallel.join is None:
+        if parallel.split_batches and parallel.workers > 1:
+            raise UsageError(
+                f"{flag('split_batches')} divides the batches among sites, and not among workers. Divide "
+                f"{flag('batch_size')} by their number, and add {flag('balance')}."
+            )
         if unused := [name for name in ("site", "token_file", "min_replicas", "deadline") if config[name] is not None]:
             raise UsageError(f"{flag(unused[0])} has no effect without {join}. Pass both or neither.")
         return
@@ -386,6 +405,8 @@ def _check_site(config: Config) -> None:
     if parallel.site is None:
         raise UsageError(f"{join} needs a name for this site, which selects its data. Add {flag('site')}.")
     parse_site_part(parallel.site)
+    if parallel.split_batches:
+        _check_split_batches(config)
     if parallel.strategy in CATALOGUE:  # A parameter server would otherwise be blamed on the backend.
         check_suits_sites(CATALOGUE[parallel.strategy].make(DEFAULT_RULE), "join")
     if parallel.workers > 1:

@@ -17,7 +17,7 @@ _JOB = {
     "optimizer": "optimizer learning_rate momentum early_momentum early_epochs clip_norm decay weight_decay beta2 "
     "muon_momentum",
     "schedule": "schedule warm_up warm_up_steps",
-    "training": "strategy min_replicas penalty seed",
+    "training": "strategy min_replicas penalty seed split_batches order_site",
     "strategy": "every compress overlap balance push take_part proximal weight_by_examples outer_learning_rate "
     "outer_momentum fragments delay mixing carry",
     "stopping": "stop tolerance patience",
@@ -35,7 +35,7 @@ _SITE = {
     "data": "data labels target ignore categorical numeric class_weight sample_weight subsample deal dirichlet_prior "
     "header token_dtype test_data test_fraction validation_fraction augment order_seed rules",
     "weights": "init_from mlp_start",
-    "batch": "batch_size accumulate finetune_batch_size steps",
+    "batch": "batch_size accumulate finetune_batch_size microbatch_size steps",
     "device": "device dtype products threads offload recompute compile",
     "processes": "workers world processes survive allreduce split cut microbatches server shards reassign copies "
     "data_servers finetune_workers",
@@ -53,6 +53,9 @@ PUBLISHED_OPTIONS = tuple(name for name in JOB_OPTIONS if name not in (*JOB_TOPI
 
 BATCH_OPTIONS = ("batch_size", "accumulate")
 """The site's options that belong to the job under allreduce, whose sites share every step."""
+
+SPLIT_OPTIONS = (*BATCH_OPTIONS, "finetune_batch_size")
+"""Those that belong to a job which splits its batches."""
 
 
 def list_published(options: Mapping[str, Any]) -> list[str]:

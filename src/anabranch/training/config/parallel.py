@@ -224,6 +224,13 @@ class _Processes:
     Alias: --min-replicas."""
     start_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites for which the job waits at its start, for --join. It then continues with --min-sites."""
+    split_batches: bool | None = None
+    """Let the sites divide each batch by their speeds, so that the same job ends sooner, for --join.
+    The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once."""
+    order_site: tyro.conf.Suppress[str | None] = None
+    """In a job that splits its batches, the first site, whose order of the data all sites use."""
+    microbatch_size: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)
+    """In such a job, the `batch_size` that this site was given in place of the job's."""
     deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
     """Seconds after which a slow site ends its round with the steps taken so far, for --join. Default: no limit."""
     allreduce: AllreduceMode = option("auto", timing=True)

@@ -104,6 +104,9 @@ def resolve_defaults(
     if (site := config.parallel.site) is not None:  # The defaults should suit the job, not its one site.
         _, parts = parse_site_part(site) or (0, 1)
         workers = parts if parts > 1 else config.parallel.min_replicas or 1
+        if config.parallel.split_batches:  # The job has the recipe of its first site alone.
+            workers = 1
+            config = config.with_options(order_site=config.parallel.order_site or site)
         examples = examples * workers // parts
         labeled = labeled * workers // parts
         if isinstance(config.run.checkpoint_seconds, DefaultFloat):

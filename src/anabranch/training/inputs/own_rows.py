@@ -1,6 +1,6 @@
 """The examples of a process under FSDP, which reads only its own part of each of the worker's batches."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -17,7 +17,7 @@ class OwnRows(WrappedRows):
 
     rank: int
     size: int
-    minibatches: int
+    minibatches: int | Callable[[], int]
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         return self._wrap(self.rows.take(self._select(index), dtype), len(index))
@@ -26,14 +26,19 @@ class OwnRows(WrappedRows):
         batches = iter_row_batches(self.rows, [self._select(index) for index in indices], dtype)
         return (self._wrap(batch, len(index)) for batch, index in zip(batches, indices, strict=False))
 
+    def _count_minibatches(self) -> int:
+        return self.minibatches() if callable(self.minibatches) else self.minibatches
+
     def _select(self, index: Tensor) -> Tensor:
         return index[
-            torch.cat([positions for positions, _ in _divide(len(index), self.minibatches, self.rank, self.size)])
+            torch.cat(
+                [positions for positions, _ in _divide(len(index), self._count_minibatches(), self.rank, self.size)]
+            )
         ]
 
     def _wrap(self, batch: Batch, examples: int) -> Batch:
         assert batch.y is not None
-        division = _divide(examples, self.minibatches, self.rank, self.size)
+        division = _divide(examples, self._count_minibatches(), self.rank, self.size)
         lengths = [len(positions) for positions, _ in division]
         pieces = zip(batch.x.split_with_sizes(lengths), batch.y.split_with_sizes(lengths), division, strict=True)
         parts = tuple(PartialBatch(x, y, size=total) for x, y, (_, total) in pieces)

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.sites import LOCAL, Scalar, make_definition_error
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
-from anabranch.training.config.kinds import BATCH_OPTIONS, PUBLISHED_OPTIONS
+from anabranch.training.config.kinds import PUBLISHED_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, group_options
 from anabranch.training.config.tables import apply_tables
@@ -25,7 +25,7 @@ _MAX_LAYERS = 1000  # Even a model without weights takes time and memory for eac
 def check_options(options: Mapping[str, Scalar]) -> None:
     """Raise a `UsageError` unless a site may adopt the `options` of a definition."""
     for name, value in options.items():
-        if name not in (*PUBLISHED_OPTIONS, *BATCH_OPTIONS, "eval_every"):
+        if name not in (*PUBLISHED_OPTIONS, *SPLIT_OPTIONS, "eval_every"):
             raise make_definition_error(f"it sets {name!r}, which is not an option of a job")
         if (value == LOCAL and name in _MAY_BE_LOCAL) or (value is None and name == "epochs"):
             continue

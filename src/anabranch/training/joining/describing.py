@@ -17,7 +17,7 @@ from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.checksums import project_values
 from anabranch.strategies.sync.joint_stopping import may_stop_early
 from anabranch.strategies.sync.shared_settings import list_strategy_values
-from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, list_published
+from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
 from anabranch.training.config.schema import Config
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run import ResolvedRun
@@ -64,7 +64,7 @@ def describe_options(
         options = {
             name: x for name, x in (last | first).items() if name not in both or first.get(name) == last.get(name)
         }
-        return values | options
+        return values | options | _describe_batch(run)
     return values | list_strategy_values(run.training.plan.strategy) | _describe_batch(run)
 
 
@@ -78,6 +78,8 @@ def _read_published(run: ResolvedRun) -> dict[str, Any]:
 def get_job_value(config: Config, name: str) -> Any:
     """Return the option `name` of `config` as a definition has it."""
     value = config[name]
+    if name == "split_batches":
+        return value or None
     if name == "epochs":
         return config.training.epoch_limit
     if name in ("clip_norm", "finetune_clip_norm") and value == math.inf:
@@ -108,6 +110,9 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
 
 
 def _describe_batch(run: ResolvedRun) -> dict[str, Scalar]:
+    if run.config.parallel.split_batches:
+        names = SPLIT_OPTIONS if run.finetuning else BATCH_OPTIONS
+        return {name: run.config[name] for name in (*names, "split_batches", "order_site")}
     is_fixed = exchange_of(run.training.plan.strategy).sites == "fixed"
     return {name: run.config[name] for name in BATCH_OPTIONS if is_fixed}
 

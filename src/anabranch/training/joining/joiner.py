@@ -46,6 +46,7 @@ from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_replicas"
+_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", "order_site")
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -160,8 +161,13 @@ class Joiner:
         options = read_job_options(job.definition)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
+        given = set(self.given)
+        limit = {}
+        if options["split_batches"] and "batch_size" in given:
+            given.remove("batch_size")
+            limit["microbatch_size"] = config["batch_size"]
         try:
-            adopted = adopt_options(config, self.given, self.objects, options)
+            adopted = adopt_options(config, given, self.objects, options) | limit
         except UsageError as error:
             if job.is_running:
                 raise
@@ -171,7 +177,7 @@ class Joiner:
             ) from None
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
-        news = {name: x for name, x in adopted.items() if name in job.definition.options and "epoch_steps" not in name}
+        news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):

@@ -1,0 +1,39 @@
+"""A site's part of each batch, in a job that splits its batches."""
+
+from torch import Tensor
+
+
+class BatchShare:
+    """The positions in each batch that a site trains on. `JobSteps` moves them, and the site's `Shard` reads them.
+
+    Args:
+        batch: The examples in a step of the whole job.
+        microbatch: The most that this site computes at once.
+        least: The fewest that the model can train on.
+
+    Attributes:
+        positions: The site's positions in a batch of the full size. Until it has entered the job, those are all.
+    """
+
+    def __init__(self, batch: int, microbatch: int, least: int = 1) -> None:
+        self.batch = batch
+        self.microbatch = microbatch
+        self.least = least
+        self.positions = range(batch)
+
+    @property
+    def fraction(self) -> float:
+        """The site's part of the batch, from 0 to 1."""
+        return len(self.positions) / self.batch
+
+    def count_microbatches(self) -> int:
+        """Return the number of microbatches over which the site accumulates its present part."""
+        return max(1, -(-len(self.positions) // self.microbatch))
+
+    def select(self, index: Tensor) -> Tensor:
+        """Return the site's part of a batch's `index`, which may be shorter than the full size.
+
+        A batch cannot be empty, so a site without a part gets one example. It usually skips that step.
+        """
+        start, stop = (len(index) * end // self.batch for end in (self.positions.start, self.positions.stop))
+        return index[start : max(stop, start + 1)]

@@ -1,0 +1,48 @@
+"""The factor on the inner learning rate of a site that trains on a part of each batch.
+
+Adam and Muon normalize their steps. If noise dominates the gradients, a site with the share s of the batch therefore
+moves only √s times as far in the useful direction as the whole batch would. If the signal dominates, as at the start,
+it moves just as far. The sites' updates Δ show which holds. With means that are weighted like those updates:
+
+    r = mean(‖Δ‖²) / ‖mean(Δ)‖²        both as moving averages over the rounds
+    factor = min(r, 1 / √s, 2)         1 before the first round
+
+A fixed 1 / √s would make a recipe without a warm-up diverge.
+"""
+
+import math
+
+import torch
+
+from anabranch.sites import Commit
+
+_MAX_FACTOR = 2.0
+_MEMORY = 0.7  # of the averages, after all weights have had a round
+
+
+class RateFactor:
+    """The agreement between the sites' recent updates.
+
+    Attributes:
+        state: The moving averages of mean(‖Δ‖²) and ‖mean(Δ)‖². It has three axes, since model-parallel checkpoints
+            would mistake a 1-D tensor for weights.
+    """
+
+    def __init__(self) -> None:
+        self.state = torch.zeros(1, 1, 2, dtype=torch.float64, device="cpu")
+
+    def add_round(self, commit: Commit, mean_square: float, fraction: float) -> None:
+        """Count the round `commit` for a `fraction` of the weights, whose mean has the squared norm `mean_square`."""
+        weights = {site: weight for site, weight in commit.weights.items() if weight}
+        if len(weights) < 2:  # One site agrees with itself, whatever the noise is.
+            return
+        squares = sum(weight * commit.arrivals[site].norm ** 2 for site, weight in weights.items())
+        self.state.mul_(_MEMORY**fraction)
+        self.state.add_(self.state.new_tensor([squares / sum(weights.values()), mean_square]))
+
+    def compute(self, share: float) -> float:
+        """Return the factor for a site that takes the fraction `share` of each batch."""
+        of_sites, of_mean = self.state.flatten().tolist()
+        if not (of_mean > 0 and share > 0):
+            return 1.0
+        return max(1.0, min(float(of_sites / of_mean), 1 / math.sqrt(share), _MAX_FACTOR))

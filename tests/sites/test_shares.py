@@ -1,0 +1,61 @@
+"""The division of each batch among the sites, as a function of a committed round."""
+
+import random
+
+import pytest
+
+from anabranch.sites import Arrival, divide_batch, divide_equally, locate_share
+
+
+def arrive(counts, seconds):
+    return {site: Arrival(0, 0, 1, batch=count, step_seconds=seconds[site]) for site, count in counts.items()}
+
+
+def settle(batch, speeds, fixed, rounds=12, jitter=0.0):
+    """Return the counts after each round, for steps that take `fixed` seconds besides their examples."""
+    rng = random.Random(0)
+    history = [divide_equally(batch, list(speeds))]
+    for _ in range(rounds):
+        counts = history[-1]
+        seconds = {site: (fixed + counts[site] / speeds[site]) * rng.uniform(1, 1 + jitter) for site in speeds}
+        history.append(divide_batch(batch, arrive(counts, seconds)))
+    return history
+
+
+@pytest.mark.parametrize("fixed", [0, 0.04, 0.5])
+@pytest.mark.parametrize("speeds", [{"a": 32, "b": 16}, {"a": 32, "b": 8, "c": 20}])
+def test_steps_become_nearly_as_short_as_they_can_be(speeds, fixed):
+    counts = settle(64, speeds, fixed)[-1]
+    longest = max(fixed + count / speeds[site] for site, count in counts.items())
+    assert longest < 1.1 * (fixed + 64 / sum(speeds.values()))
+
+
+def test_jitter_moves_no_share():
+    history = settle(64, {"a": 32, "b": 32, "c": 16}, 0.04, rounds=200, jitter=0.04)
+    assert len({tuple(counts.values()) for counts in history[2:]}) == 1
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_shares_tile_the_batch_in_few_shapes_whatever_the_sites_tell(seed):
+    rng = random.Random(seed)
+    for _ in range(100):
+        batch = rng.choice([1, 2, 7, 32, 100, 1000])
+        least = rng.choice([1, 4])
+        sites = "abcdefgh"[: rng.randint(1, 8)]
+        told = {site: rng.choice([0, 3, batch + 1]) for site in sites}
+        counts = divide_batch(batch, arrive(told, {site: rng.choice([0, 1e-9, 0.3, 1e9]) for site in sites}), least)
+        assert [position for site in sites for position in locate_share(counts, site)] == list(range(batch))
+        assert all(count >= min(least, batch) for count in counts.values() if count)
+        assert len(list(filter(None, counts.values()))) == min(len(sites), max(1, batch // least))
+    sizes = {divide_batch(1024, arrive({"a": 512, "b": 512}, {"a": 1, "b": x / 50}))["a"] for x in range(1, 500)}
+    assert len(sizes) < 32
+
+
+def test_survivors_and_a_newcomer_get_their_parts_at_once():
+    assert divide_batch(32, arrive({"a": 10}, {"a": 0})) == {"a": 32}
+    assert divide_batch(32, arrive({"a": 4, "c": 12}, {"a": 1, "c": 1})) == {"a": 8, "c": 24}
+    assert divide_batch(32, arrive({"a": 32, "new": 0}, {"a": 1, "new": 0})) == {"a": 16, "new": 16}
+
+
+def test_shares_stay_until_every_site_has_timed_its_own():
+    assert divide_batch(32, arrive({"a": 20, "b": 12}, {"a": 9, "b": 0})) == {"a": 20, "b": 12}
