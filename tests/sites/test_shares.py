@@ -36,14 +36,14 @@ def test_jitter_moves_no_share():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_shares_tile_the_batch_in_few_shapes_whatever_the_sites_tell(seed):
+def test_shares_tile_the_batch_in_few_shapes_whatever_the_sites_report(seed):
     rng = random.Random(seed)
     for _ in range(100):
         batch = rng.choice([1, 2, 7, 32, 100, 1000])
         least = rng.choice([1, 4])
         sites = "abcdefgh"[: rng.randint(1, 8)]
-        told = {site: rng.choice([0, 3, batch + 1]) for site in sites}
-        counts = divide_batch(batch, arrive(told, {site: rng.choice([0, 1e-9, 0.3, 1e9]) for site in sites}), least)
+        reported = {site: rng.choice([0, 3, batch + 1]) for site in sites}
+        counts = divide_batch(batch, arrive(reported, {site: rng.choice([0, 1e-9, 0.3, 1e9]) for site in sites}), least)
         assert [position for site in sites for position in locate_share(counts, site)] == list(range(batch))
         assert all(count >= min(least, batch) for count in counts.values() if count)
         assert len(list(filter(None, counts.values()))) == min(len(sites), max(1, batch // least))

@@ -146,7 +146,7 @@ def place_before(later: Manifest, order: list[int]) -> list[int]:
 
 
 class Record(NamedTuple):
-    """What a directory knows of its backups, so that neither another run nor an outdated copy pushes them out.
+    """A directory's record of its backups, so that neither another run nor an outdated copy pushes them out.
 
     Attributes:
         run: The random ID of the run.

@@ -76,7 +76,7 @@ def check_fixed_options(
 
 @dataclass(frozen=True)
 class SiteHistory:
-    """What tells a site's job from an earlier one. `Recovery` uses it.
+    """The facts that tell a site's job from an earlier one. `Recovery` uses it.
 
     Attributes:
         data: The number of the site's training examples and then a few sums of them, or nothing if they are not known.

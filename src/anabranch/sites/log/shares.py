@@ -1,8 +1,8 @@
 """The division of each batch among the sites of a job that splits its batches. All functions are pure.
 
-Every site derives the same counts from a committed round, in which each has told its present count and its time for a
-step. Counts follow the examples per second. If a part of a step's time is fixed, one such division falls short, and
-the next rounds continue it until all steps take equally long.
+Every site derives the same counts from a committed round, in which each has reported its present count and its time
+for a step. Counts follow the examples per second. If a part of a step's time is fixed, one such division falls short,
+and the next rounds continue it until all steps take equally long.
 """
 
 import math

@@ -2,7 +2,7 @@
 
 In both, some sites bring a checkpoint to a coordinator that does not know it, and others bring none. A checkpoint
 therefore records the sites of its last round, each with a few numbers that identify its data. If a site of that name
-now has other data, the checkpoint is refused. Otherwise it wins, and both sides are told.
+now has other data, the checkpoint is refused. Otherwise it wins, and both sides get a notice.
 """
 
 from collections.abc import Iterable, Sequence

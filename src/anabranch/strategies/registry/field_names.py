@@ -1,4 +1,4 @@
-"""Who gets a name that both an option of Anabranch and a field of a user's strategy have.
+"""The owner of a name that both an option of Anabranch and a field of a user's strategy have.
 
 The options of release 0.4 keep their names. Any later option yields to the field, so that adding one breaks no program.
 It still gets a value that the field cannot hold, or any value once the field is set as `strategy_NAME`.

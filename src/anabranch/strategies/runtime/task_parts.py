@@ -1,4 +1,4 @@
-"""What `EpochLoop` and `EpochEvaluation` know of their task: its public names, and the parts that it shares."""
+"""The view that `EpochLoop` and `EpochEvaluation` have of their task: its public names, and its shared parts."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -9,7 +9,7 @@ _LEAST_TIMED_STEPS = 3  # The first step of a new size may compile or allocate.
 
 
 class Work(NamedTuple):
-    """What a site has done for a round.
+    """The work that a site has done for a round.
 
     Attributes:
         share: The fraction of the round's steps that it has taken.

@@ -161,13 +161,13 @@ class Joiner:
         options = read_job_options(job.definition)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
-        given = set(self.given)
+        compared = set(self.given)
         limit = {}
-        if options["split_batches"] and "batch_size" in given:
-            given.remove("batch_size")
+        if options["split_batches"] and "batch_size" in compared:
+            compared.remove("batch_size")
             limit["microbatch_size"] = config["batch_size"]
         try:
-            adopted = adopt_options(config, given, self.objects, options) | limit
+            adopted = adopt_options(config, compared, self.objects, options) | limit
         except UsageError as error:
             if job.is_running:
                 raise
