@@ -18,7 +18,8 @@ from time_limits import scale_timeout
 
 from anabranch.backup import Bucket, Manifest, SavedState, Uploader, check_one_job, opening_backups, restore
 from anabranch.backup import uploader as backups
-from anabranch.backup.manifest import DamagedBackup
+from anabranch.backup.manifest import DamagedBackup, read_record
+from anabranch.backup.writer import BackupWriter
 from anabranch.errors import CheckpointError, StorageError, UsageError
 from anabranch.utils.notices import Notice
 
@@ -265,6 +266,37 @@ def test_newest_state_goes_first_and_interrupts_a_kept_one_at_the_end(before_wri
     by_number = sorted(Bucket("bucket").list_backups().manifests)
     assert [manifest.step for manifest in by_number] == [3, 4, 2, 1]
     assert list_steps() == [4, 3, 2, 1]
+
+
+def test_manifest_that_a_woken_machine_still_writes_is_not_the_newest(before_write):
+    back_up(1)
+    resume()
+    read_record(Path("run"))._replace(number=50).write(Path("run"))  # after failed tries
+
+    def replace_machine(_, path):
+        if path.endswith("manifest.json"):
+            before_write.clear()
+            files = shutil.move(Path(path).parent, "aside")  # They arrive late too.
+            back_up(2, run="new")
+            shutil.move(files, Path(path).parent)
+
+    before_write.append(replace_machine)
+    BackupWriter(Bucket("hooked://bucket"), Path("run")).upload(save(3), is_newest=True)
+    assert (list_steps(), resume("last")) == ([2, 3, 1], 2)
+
+
+def test_replacement_clears_the_remains_that_have_filled_the_store(before_write):
+    back_up(1)
+    (remains := Path("bucket/000002-0123abcd")).mkdir()
+    resume()
+
+    def refuse_while_full(*_):
+        if remains.exists():
+            raise OSError("Disk quota exceeded")
+
+    before_write.append(refuse_while_full)
+    Uploader(Bucket("hooked://bucket"), Path("new"), [save(2, "new")].copy).finish()
+    assert list_steps() == [2, 1]
 
 
 def test_kept_state_that_follows_late_wins_over_its_step_before_a_rollback():
