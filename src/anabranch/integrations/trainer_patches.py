@@ -195,11 +195,15 @@ class TrainerSite:
         return ([], None) if self._trainer.control.should_training_stop else batches
 
     def _end_skipping(self) -> None:
-        """Once the trainer has caught up, do what was due. The other sites may wait for its metrics at this step."""
-        has_trained = self._last_step is not None
-        if has_trained and not (self._is_behind or self._trainer.control.should_training_stop):
-            self.request_actions()
-            self._evaluate_and_save()
+        """Once the trainer has caught up, evaluate if that was due. The other sites may wait for its metrics."""
+        control = self._trainer.control
+        if self._last_step is None or self._is_behind or control.should_training_stop:
+            return
+        self.request_actions()
+        if control.should_save and not (self._decides and control.should_evaluate):  # Only a best model needs it now.
+            self._postponed.add("should_save")
+            control.should_save = False
+        self._evaluate_and_save()
 
     def _evaluate_and_save(self) -> None:
         """Do what the trainer does after a step. A log has to wait for the loss of the next."""
