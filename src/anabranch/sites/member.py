@@ -194,6 +194,11 @@ class Membership:
         return [get_name(member) for member in job.members] if job and is_current else self._members
 
     @property
+    def job(self) -> Job | None:
+        """The latest state of the job that this process has seen. Its other processes may have seen another."""
+        return self.protocol.client.job
+
+    @property
     def position(self) -> Position:
         """The identifier of the training state that the site holds."""
         return self.protocol.position

@@ -101,7 +101,7 @@ class JobSteps:
         if not self.share:
             return
         site = self._membership.settings.site
-        job = self._membership.protocol.client.job
+        job = self._membership.job
         counts = dict[str, int]()
         if job and not due_job_step and job.last and job.last.arrivals.keys() & set(job.members):
             counts = divide_batch(self.share.batch, job.last.arrivals, self.share.least)
