@@ -9,6 +9,7 @@ from site_threads import wait_until
 from test_adoption import job  # noqa: F401 (a fixture)
 from time_limits import scale_timeout
 
+from anabranch.cli.main import main
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.run_directory import list_checkpoints
 
@@ -71,7 +72,9 @@ def test_recovery_waits_only_for_the_recorded_sites_and_tells_both(first, job, m
 def test_finished_job_and_its_backup_are_kept_out_of_the_next(job):
     write_data("old.npz", 0)
     job.finish(job.train(f"old.npz {OPTIONS} --max-steps 10"), job.join("old.npz --backup store"))
-    assert "had already finished, so nothing is trained" in job.run("join west.token old.npz --backup store")
+    job.capsys.readouterr()
+    assert main(["join", "west.token", "old.npz", "--backup", "store"]) == 0
+    assert "had already finished, so nothing is trained" in job.capsys.readouterr().err
 
     job.start("east", *f"train old.npz {OPTIONS} --max-steps 20 --token-file east.token --min-sites 2".split())
     job.await_text("east", "Waiting for 1 more site")

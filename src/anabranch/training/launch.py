@@ -244,7 +244,9 @@ def _train_and_report(
         with backing_up(run, folder, comm):  # Its last upload may have failed.
             if is_leader:
                 show_report(display, finished)
-                with printing_status(display.print_status):  # last, where it is not overlooked
+                # The message comes last, where it is not overlooked, and leaves stdout as the first run printed it.
+                sys.stdout.flush()
+                with printing_status(partial(print, file=sys.stderr)):
                     log_wrapped(describe_finished(folder, is_joining=not run.may_start_job))
         return
     test_each_epoch = test_each_epoch and comm is None and run.model.is_built_in and run.model_parallel_size == 1
