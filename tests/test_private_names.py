@@ -303,6 +303,26 @@ def test_transformers(tmp_path):
 
 
 @pytest.mark.slow
+def test_total_loss_of_trainer(tmp_path):
+    transformers = pytest.importorskip("transformers")
+
+    class Model(nn.Linear):
+        def forward(self, x):
+            return {"loss": 0 * super().forward(x).sum() + 3}
+
+    class Scaling(transformers.TrainerCallback):
+        def on_step_end(self, _args, state, _control, **_):
+            if state.global_step == 3:  # The losses of two steps have been logged, and that of the third has not.
+                compat.scale_total_loss(trainer, 2)
+
+    arguments = transformers.TrainingArguments(
+        str(tmp_path), use_cpu=True, max_steps=3, logging_steps=2, save_strategy="no", dataloader_pin_memory=False
+    )
+    trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"x": [1.0]}], callbacks=[Scaling()])
+    assert trainer.train().training_loss == pytest.approx(6)
+
+
+@pytest.mark.slow
 def test_datasets():
     datasets = pytest.importorskip("datasets")
     first, second = (datasets.Dataset.from_dict({"x": [value]}) for value in (1, 2))

@@ -100,7 +100,8 @@ def test_examples_in_short_help_parse(text, monkeypatch):
 def test_every_option_is_listed_once_under_a_topic(command, show):
     page = show(f"{command} --help all")
     rejected = {"simulate": {"resume", "backend"}, "compare": {"resume", "patience", "keep"}}.get(command, set())
-    rejected |= {"join", "token-file", "site", "start-sites", "min-sites", "deadline", "backup"} if rejected else set()
+    if rejected:
+        rejected |= {"join", "token-file", "site", "start-sites", "min-sites", "deadline", "backup", "split-batches"}
     assert sorted(find_listed(page)) == sorted({option.name for option in list_options(KINDS[command])} - rejected)
     assert command != "train" or "Other options" not in page
 
