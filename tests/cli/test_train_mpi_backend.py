@@ -317,7 +317,6 @@ def test_sigint_under_mpi_saves_checkpoint_that_resumes_on_simulated_backend(tmp
     often, out = ["--checkpoint-seconds", "0"], tmp_path / "mpi"
     command = [sys.executable, "-m", "anabranch", "train", "--data", data, *TINY, *options, *often, "--backend", "mpi"]
     process = subprocess.Popen([*command, "--out", str(out)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    assert train(data, tmp_path / "simulated", *options) == 0
     while not checkpoints(out) and process.poll() is None:
         time.sleep(0.01)
     process.send_signal(signal.SIGINT)
@@ -328,6 +327,7 @@ def test_sigint_under_mpi_saves_checkpoint_that_resumes_on_simulated_backend(tmp
     assert stderr.endswith(f"Resume with: anabranch train --resume {out}\n")
     assert_nothing_runs(tmp_path)
     assert resume(out, "--backend", "simulated") == 0
+    assert train(data, tmp_path / "simulated", *options) == 0  # Any earlier, it would delay the signal past layer 1.
     assert_same_result(tmp_path / "simulated", out)
 
 
