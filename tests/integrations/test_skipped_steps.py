@@ -1,6 +1,6 @@
 """What each of our four loops does with the steps that the job has taken without its site.
 
-A lone site hears that the others wait at steps 3, 6, 9 and 12, so it trains in every third step.
+A lone site is told that the others wait at steps 3, 6, 9 and 12, so it trains in every third step.
 """
 
 import itertools

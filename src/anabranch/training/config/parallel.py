@@ -225,7 +225,7 @@ class _Processes:
     start_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites for which the job waits at its start, for --join. It then continues with --min-sites."""
     split_batches: bool | None = None
-    """Let the sites divide each batch by their speeds, so that the same job ends sooner, for --join.
+    """Let the sites divide each batch by their speeds instead of adding one each, for --join.
     The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once."""
     order_site: tyro.conf.Suppress[str | None] = None
     """In a job that splits its batches, the first site, whose order of the data all sites use."""
