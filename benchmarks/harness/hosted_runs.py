@@ -80,9 +80,9 @@ def _train_site(run: Run, site: int, hosts: Hosts) -> None:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[site % len(cores)]})
     if run.library == OURS:
-        hosts.invite(name := f"{site}/{run.sites}")
-        out = hosts.folder / str(site)
-        result = train_with_fit(run, join=hosts.coordinator, site=name, min_sites=run.sites, out=out)
+        hosts.invite(name := str(site) if run.is_split else f"{site}/{run.sites}")
+        least = {"start_sites" if run.is_split else "min_sites": run.sites}
+        result = train_with_fit(run, site, join=hosts.coordinator, site=name, out=hosts.folder / str(site), **least)
     else:
         address = f"{hosts.get_address(0)}:29500" if run.library == "DDP" else hosts.coordinator
         result = train_with_peer(run, site, address)
@@ -122,7 +122,11 @@ def run_on_hosts(run: Run, link: Link, watch: Callable[[Hosts], object] = lambda
         elif run.library == OURS:
             hosts.start_coordinator()
         launched = time.monotonic()
-        running = {hosts.start(site, "log", partial(_train_site, run, site, hosts)) for site in range(run.sites)}
+        running = set[int]()
+        for site in range(run.sites):
+            running.add(hosts.start(site, "log", partial(_train_site, run, site, hosts)))
+            if run.is_split and run.library == OURS and site == 0:  # It defines the job, and then makes its directory.
+                wait_until((hosts.folder / "0" / "config.toml").exists, 60)
 
         def has_ended() -> bool:
             time.sleep(0.3)

@@ -28,9 +28,11 @@ from harness.flower_site import join_flower
 from harness.torchft_site import join_torchft
 
 MODEL = "transformer:layers=5,hidden=128,heads=4,qk_norm=true,vocabulary=256,sequence_length=64"
+SPLIT_MODEL = "transformer:layers=5,hidden=96,heads=3,qk_norm=true,vocabulary=256,sequence_length=64"
 SMALL_MODEL = "transformer:layers=2,hidden=48,heads=3,qk_norm=true,vocabulary=256,sequence_length=32"
 BETA_2, WEIGHT_DECAY = 0.99, 0.01
 TEXT_COMMIT = "391d732e"
+_FIXED_PART = 0.02
 _ROOT = Path(__file__).resolve().parents[2]
 Times = list[float]
 """The time at the end of each step, and then that at which the site has the final weights."""
@@ -41,6 +43,9 @@ class Run:
     """One run with a complete schedule. For a peer, `strategy` is the built-in one with the same arithmetic.
 
     `momentum` is Muon's. With a `pace`, each step sleeps until it has taken that many seconds, as if on a GPU.
+
+    If the run `is_split`, the sites divide `batch`, and `pace` is the time for all of it, of which 2% are fixed. The
+    paced steps of the last site take `slowness` times as long.
     """
 
     model: str
@@ -56,6 +61,18 @@ class Run:
     held_out_tokens: int = 1 << 15
     momentum: float = 0.95
     pace: float = 0.0
+    is_split: bool = False
+    slowness: float = 1.0
+
+    @property
+    def site_batch(self) -> int:
+        """The examples of each site, if all take equally many."""
+        return self.batch // self.sites if self.is_split else self.batch
+
+    def compute_pace(self, site: int, examples: int) -> float:
+        """Return the seconds of a paced step of `site` on that many `examples`."""
+        part = _FIXED_PART + (1 - _FIXED_PART) * examples / self.batch if self.is_split else 1
+        return self.pace * part * (self.slowness if site == self.sites - 1 else 1)
 
     @property
     def shape(self) -> TransformerShape:
@@ -107,17 +124,17 @@ def sample_held_out(run: Run) -> Tensor:
 
 
 class _Clock(anabranch.Callback):
-    """Notes the times, and makes each step last `pace` seconds from its forward pass. Rounds add to that."""
+    """Notes the times, and makes each step of `site` last its pace from its forward pass. Rounds add to that."""
 
-    def __init__(self, pace: float) -> None:
+    def __init__(self, run: Run, site: int) -> None:
         self.times: Times = []
         self.losses = list[float]()
-        self._pace, self._began, self._hook = pace, math.inf, None
+        self._run, self._site, self._began, self._hook = run, site, math.inf, None
 
     def on_step(self, _: str, step: Any) -> None:
         self.losses.append(float(step.loss))
-        if self._pace:
-            time.sleep(min(max(0, self._began + self._pace - time.monotonic()), self._pace))
+        if pace := self._run.compute_pace(self._site, step.examples):
+            time.sleep(min(max(0, self._began + pace - time.monotonic()), pace))
             self._hook = nn.modules.module.register_module_forward_pre_hook(self._begin_step)
         self.times.append(time.monotonic())
 
@@ -129,9 +146,9 @@ class _Clock(anabranch.Callback):
         self.times.append(time.monotonic())
 
 
-def train_with_fit(run: Run, **placement: Any) -> tuple[float, Times, list[float]]:
-    """Return the held-out loss, and the time and the loss of each step."""
-    clock = _Clock(run.pace)
+def train_with_fit(run: Run, number: int = 0, **placement: Any) -> tuple[float, Times, list[float]]:
+    """Return the held-out loss, and the time and the loss of each step of the site with that `number`."""
+    clock = _Clock(run, number)
     result = anabranch.fit(
         run.model,
         load_text("train").numpy(),
@@ -145,7 +162,7 @@ def train_with_fit(run: Run, **placement: Any) -> tuple[float, Times, list[float
         warm_up_steps=run.steps // 20,
         clip_norm=1,
         max_steps=run.steps,
-        batch_size=run.batch,
+        batch_size=None if run.is_split and number else run.batch,  # A later site names none, and so gets a share.
         seed=run.seed,
         threads=1,
         progress=False,
@@ -193,8 +210,8 @@ def train_with_peer(run: Run, site: int, address: str) -> tuple[float, Times, li
     model = wrapped = Transformer(run.shape)
     optimizers, times, losses = _make_optimizers(model, run), [], []
     windows = cut_windows("train", run.shape.sequence_length)[site :: run.sites]
-    order = torch.cat([torch.randperm(len(windows)) for _ in range(1 + run.steps * run.batch // len(windows))])
-    schedule = zip(_iter_rate_factors(run.steps), order.split(run.batch), strict=False)
+    order = torch.cat([torch.randperm(len(windows)) for _ in range(1 + run.steps * run.site_batch // len(windows))])
+    schedule = zip(_iter_rate_factors(run.steps), order.split(run.site_batch), strict=False)
 
     def train(steps: int) -> None:
         if len(times) == run.steps:  # These are the final weights.

@@ -3,6 +3,7 @@
     python benchmarks/sites/site_faults.py --rig           # 200 faults on four hosts, as root; ten minutes
     python benchmarks/sites/site_faults.py --faults 12     # on loopback, without cut links
     python benchmarks/sites/site_faults.py --rig --relay   # through the coordinator's relay
+    python benchmarks/sites/site_faults.py --rig --relay --split-batches --faults 100
 
 The faults are kills of a site or of all sites, freezes, links that fail for one site or for one pair, and kills and
 freezes of the coordinator. Through the relay, a site's only link is that to the coordinator, which fails in either
@@ -17,6 +18,10 @@ except between unequal sites, which round the ends of their shards differently u
 The projections must match a serial replay of the membership log, which is written here from the papers' formulas.
 A job with a codec, as `auto` has, is checked only for equality. No site may end with an error, and no job may begin
 again from zero. The jobs 10 to 14 use the delay-corrected merge.
+
+With `--split-batches`, the jobs are runs of `fit` with AdamW, whose first site is three times as slow as the others.
+They are not replayed. Instead, the shares of sites that have trained on from a round must add up to the batch, and all
+sites must end with the same weights.
 """
 
 import argparse
@@ -24,6 +29,7 @@ import json
 import mmap
 import os
 import random
+import shutil
 import signal
 import sys
 import time
@@ -43,11 +49,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 import anabranch
-from anabranch.sites.log.job import Position
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.training.run_directory import list_checkpoints
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.rig import add_rig_option
@@ -67,6 +73,7 @@ class JobSpec:
     outer_rate: float
     momentum: float
     nesterov: bool = True
+    is_split: bool = False
 
     @property
     def delay(self) -> int:
@@ -92,6 +99,16 @@ JOBS = (
     JobSpec("auto", 1, 2, 1.0, 0.0),
     JobSpec("auto", 0, 1, 1.0, 0.0),
 )
+SPLIT_JOBS = tuple(
+    JobSpec(strategy, 1, min_replicas, 1.0, 0.0, is_split=True)
+    for strategy, min_replicas in (
+        ("auto", 1),
+        (f"diloco --every {EVERY}", 2),
+        (f"{_CARRY} --every {EVERY}", 2),
+        (f"streaming-diloco --fragments 2 --delay 1 --every {EVERY}", 1),
+    )
+)
+SPLIT_BATCH = 24
 
 
 def make_model() -> nn.Linear:
@@ -131,12 +148,15 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
             with (hosts.folder / "rounds.jsonl").open("a", encoding="utf-8") as file:
                 file.write(json.dumps(entry | {"site": name}) + "\n")
 
-    get_position = instrument(write, shared.phases[number])
+    get_group = instrument(write, shared.phases[number])
+    hosts.invite(name)
+    if spec.is_split:
+        fit_site(spec, hosts, name, SplitWatch(shared, number, get_group, write))
+        return
     optimizer, pointer = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.complete"
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas, "examples_per_step": batch}
     options |= {} if spec.shards else {"deadline": 0.01}
     options |= {} if spec.strategy == "auto" else {"every": EVERY}
-    hosts.invite(name)
     with anabranch.spread(model, optimizer, spec.strategy, **options) as replica:
         if identity := resume(replica, pointer):
             is_common = torch.equal(read_weights(model), read_common(replica, model))
@@ -154,7 +174,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
             time.sleep(pause)
             if len(replica.membership_log) > logged:
                 logged = len(replica.membership_log)
-                position = get_position()  # A newcomer that has caught up is beyond the round of its last entry.
+                position = get_group().membership.position  # A newcomer may be beyond the round of its last entry.
                 weights = read_common(replica, model)
                 write(
                     {
@@ -169,6 +189,55 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
                     save(replica, pointer, rank, position.history)
 
 
+@dataclass
+class SplitWatch(anabranch.Callback):
+    """A callback that paces the site with that `number`, logs its common weights, and ends it at the last step."""
+
+    shared: Shared
+    number: int
+    get_group: Callable[[], ElasticGroup]
+    write: Callable[[dict[str, Any]], None]
+    logged: int = 0
+
+    def on_step(self, _task: str, step: Any) -> None:
+        self.shared.phases[self.number], self.shared.steps[self.number] = TRAINING, step.index + 1
+        time.sleep(step.examples * (0.003 if self.number == 0 else 0.001))
+        group = self.get_group()
+        if self.logged != (identity := group.membership.position.history):
+            self.logged = identity
+            weights = group.get_common_weights()
+            self.write({"kind": "weights", "id": identity, "crc": zlib.crc32(weights.numpy()), "at": project(weights)})
+        self.shared.phases[self.number] = SYNCHRONIZING if (step.index + 1) % 2 == 0 else TRAINING
+
+    def on_epoch(self, epoch: Any) -> bool:
+        return bool(epoch.steps >= self.shared.limit)
+
+
+def fit_site(spec: JobSpec, hosts: Hosts, name: str, watch: SplitWatch) -> None:
+    """Train the site `name` of a job with split batches. The same call resumes it."""
+    data = make_batch("all", 0, 5 * EVERY * SPLIT_BATCH)
+    recipe = {"optimizer": "adamw", "learning_rate": 0.001, "batch_size": SPLIT_BATCH, "epochs": 10_000}
+    result = anabranch.fit(
+        make_model(),
+        data,
+        test=make_batch("test", 0, 8),
+        loss=nn.MSELoss(),
+        strategy=f"{spec.strategy} --checkpoint-seconds 0.3",
+        split_batches=True,
+        dtype="float64",
+        join=hosts.coordinator,
+        site=name,
+        min_sites=spec.min_replicas,
+        out=hosts.folder / name,
+        resume=True,
+        callbacks=watch,
+        threads=1,
+        progress=False,
+        **recipe,
+    )
+    watch.write({"kind": "result", "hash": result.summary["weights_sha256"]})
+
+
 def read_weights(model: nn.Linear) -> Tensor:
     return (model.weight.full_tensor() if isinstance(model.weight, DTensor) else model.weight).detach().clone()
 
@@ -178,17 +247,17 @@ def read_common(replica: anabranch.Spread, model: nn.Linear) -> Tensor:
         return read_weights(model)
 
 
-def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callable[[], Position]:
+def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callable[[], ElasticGroup]:
     """Write each entry of the membership log at once, since a kill may follow, and show when the state is arriving.
 
-    Return a function that gives the round whose weights the site holds.
+    Return a function that gives the site's present group.
     """
     groups = list[ElasticGroup]()
     log, receive, attach = Membership._log, transfer.StateReceiver._receive_state, ElasticGroup.attach
 
     def log_and_write(self: Membership, kind: str, **entry: object) -> None:
         log(self, kind, **entry)
-        write(self.log[-1])
+        write({"kind": kind, "time": time.time(), "round": self.position.round, "id": self.position.history, **entry})
 
     def show_and_receive(*arguments: Any) -> Any:
         phase.fill_(RECEIVING)
@@ -201,7 +270,7 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
 
     Membership._log, transfer.StateReceiver._receive_state = log_and_write, show_and_receive
     ElasticGroup.attach = write_and_attach
-    return lambda: groups[-1].membership.position
+    return lambda: groups[-1]
 
 
 def save(replica: anabranch.Spread, pointer: Path, rank: int, identity: int) -> None:
@@ -294,8 +363,10 @@ class Controller:
 
     def _empty_disk(self, number: int) -> None:
         """Delete the checkpoint of a site that has been killed, if the first site's remains. That one is never lost."""
-        if number != 0 and (self.hosts.folder / "site0.complete").exists():
-            (self.hosts.folder / f"site{number}.complete").unlink(missing_ok=True)
+        folder = self.hosts.folder
+        if number != 0 and ((folder / "site0.complete").exists() or list_checkpoints(folder / "site0" / "checkpoints")):
+            (folder / f"site{number}.complete").unlink(missing_ok=True)
+            shutil.rmtree(folder / f"site{number}", ignore_errors=True)
             self.empty_disks += 1
 
     def _kill(self, number: int) -> None:
@@ -435,6 +506,8 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     ]
     if sum(entry["round"] == 1 for entry in rounds.values()) > 1:
         problems.append("The job has begun again from untrained weights.")
+    if spec.is_split:
+        return problems + check_shares(log, rounds), len(rounds), None
     if "bf16" in spec.strategy or spec.strategy == "auto":
         return problems, len(rounds), None
     weights = make_model().weight.detach().flatten()
@@ -450,19 +523,43 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     return problems + [f"The replay is off by {worst:.2g}."] * (worst > 1e-9), len(rounds), worst
 
 
+def check_shares(log: list[dict[str, Any]], rounds: dict[int, dict[str, Any]]) -> list[str]:
+    """Return the problems with the shares and the results in the `log` of a job with split batches."""
+    starts = [entry["time"] for entry in log if entry["kind"] in ("start", "join")]
+    steady = [
+        entry
+        for entry in rounds.values()
+        if (parent := rounds.get(entry["parent"]))
+        and parent["members"] == entry["members"]
+        and not (entry["dropped"] or any(parent["time"] - TIMEOUT < start < entry["time"] for start in starts))
+    ]
+    counts = {entry["round"]: [work[1] for work in entry["work"].values()] for entry in steady}
+    problems = [f"The shares of round {key} are {x}." for key, x in counts.items() if sum(x) != SPLIT_BATCH]
+    if not any(len(x) == SITES and len(set(x)) > 1 for x in counts.values()):
+        problems.append("The shares have never followed the speeds.")
+    if len({entry["hash"] for entry in log if entry["kind"] == "result"}) != 1:
+        problems.append("The sites have not ended with the same weights.")
+    return problems
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_rig_option(parser)
     parser.add_argument("--faults", type=int, default=200, help="Faults over all jobs. Default: 200.")
-    parser.add_argument("--jobs", type=int, nargs="+", choices=range(len(JOBS)), default=range(len(JOBS)))
+    parser.add_argument("--jobs", type=int, nargs="+", choices=range(len(JOBS)), help="Default: all.")
+    parser.add_argument("--split-batches", action="store_true", help=f"Run {len(SPLIT_JOBS)} jobs that split batches.")
     parser.add_argument("--relay", action="store_true", help="Send all traffic through the coordinator.")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="New directory for the logs. Default: none are kept.")
     options = parser.parse_args()
     os.environ[HEARTBEAT_SECONDS], faults, failed = str(TIMEOUT), Counter[str](), False
     torch.set_num_threads(1)
+    jobs = SPLIT_JOBS if options.split_batches else JOBS
+    options.jobs = options.jobs or range(len(jobs))
+    if max(options.jobs) >= len(jobs):
+        parser.error(f"With --split-batches, the jobs have the numbers 0 to {len(jobs) - 1}.")
     for number in options.jobs:
-        spec, began = JOBS[number], time.monotonic()
+        spec, began = jobs[number], time.monotonic()
         out = options.out and options.out / str(number)
         with open_hosts(SITES + 1, options.rig, 200, 5, out, is_relayed=options.relay) as hosts:
             controller = Controller(spec, hosts, random.Random(f"{options.seed} {number}"))
@@ -477,7 +574,7 @@ def main() -> int:
         replay = "no replay" if error is None else f"replay off by {error:.1g}"
         print(f"{spec.strategy}, {spec.shards or '1 to 3'} per site, min_replicas={spec.min_replicas}")
         counts = f"{controller.faults.total()} faults, {controller.empty_disks} empty disks, {rounds} rounds"
-        counts += f" ({partial_rounds} cut short)" if partial_rounds else ""
+        counts += f" ({partial_rounds} cut short)" if partial_rounds and not spec.is_split else ""
         print(f"  {counts}, {replay}, {time.monotonic() - began:.0f} s")
         print(*(f"  FAILED: {problem}\n" for problem in problems[:5]), sep="", end="", flush=True)
     print(f"{faults.total()} faults:", *(f"  {count:3} {kind}" for kind, count in sorted(faults.items())), sep="\n")

@@ -1,23 +1,27 @@
-"""Measure in whole runs how much sooner several sites reach a test loss than one, over a slow link.
+"""Measure in whole runs how much sooner several sites end one recipe than one site does, over a slow link.
 
-    python benchmarks/sites/time_to_loss.py --rig --out FOLDER    # as root; about an hour; continues if it is stopped
+    python benchmarks/sites/time_to_loss.py --rig --out FOLDER    # as root; 40 minutes; continues if it is stopped
     python benchmarks/sites/time_to_loss.py --rig --out FOLDER --paced --only-muon   # 2, 4 and 8 sites
+    python benchmarks/sites/time_to_loss.py --rig --out FOLDER --paced --only-muon --sites 2 --slowness 2
     python benchmarks/sites/time_to_loss.py --rig --quick         # no tuning, one seed
     python benchmarks/sites/time_to_loss.py --quick --only-muon   # on loopback, without root, a slow link or the peers
 
-A transformer of a million weights learns the bytes of our source at a fixed commit, on hosts with one core each.
-Anabranch runs through the relay, with `auto` and no other flag of the strategy.
+A transformer of 0.6M weights learns the bytes of our source at a fixed commit, on hosts with one core each. The
+sites divide each batch. Anabranch runs through the relay, with no flag but those of the recipe and `start_sites`.
 
-1. Simulation only tunes, on the validation set and with a seed of its own. Every candidate, and one site, moves its
-   learning rate and then Muon's momentum for as long as the loss falls. torchft and Flower also try four variants
-   for equal times. A peer is simulated by our strategy that has its arithmetic.
-2. For each seed, a candidate runs a complete schedule on the hosts. Its time runs from the first step to the final
-   weights, and so includes the probing of `auto`. The start-up before that is reported apart, without the imports.
-3. One site runs complete schedules of several lengths, until two enclose that loss. Its time is interpolated between
-   their logarithms. The speed-up is the median of the seeds' ratios.
+1. Simulation only tunes, on the validation set and with a seed of its own. One site moves its learning rate and then
+   Muon's momentum for as long as the loss falls, and all candidates take that recipe. torchft and Flower also try four
+   variants for equal times. A peer is simulated by our strategy that has its arithmetic.
+2. For each seed, one site and each candidate run the recipe. A time runs from the first step to the final weights, and
+   so includes the probing of `auto`. The start-up before that is reported apart, without the imports.
+3. One site runs complete schedules of other lengths, until two enclose a candidate's loss. Its steps are interpolated
+   between their logarithms, and each counts with its time in the recipe. Ratios are medians over the seeds.
 
-With `--paced`, a smaller model's step sleeps until it has taken 0.5 s, as if it waited for a GPU. The link then has as
-many bits per weight and step as `--mbit` gives the usual model at 0.35 s.
+With `--paced`, a smaller model's step sleeps as if it waited for a GPU. A whole batch takes 2 s, of which 2% are fixed.
+The link has as many bits per weight in 0.5 s as `--mbit` gives a million weights in 0.35 s.
+
+With `--add-batches`, each site adds a batch of its own, the model has a million weights, and a paced step takes 0.5 s.
+Every candidate is then tuned by itself, and one site runs for longer.
 """
 
 import argparse
@@ -41,7 +45,7 @@ from anabranch.strategies.sync.choice import choose
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.environments import install_flower, install_torchft
 from harness.hosted_runs import ALONE, OURS, REFERENCE_STEP_SECONDS, Link, Timed, run_alone, run_on_hosts
-from harness.language_runs import MODEL, SMALL_MODEL, Run, load_text, train_with_fit
+from harness.language_runs import MODEL, SMALL_MODEL, SPLIT_MODEL, Run, load_text, train_with_fit
 from harness.results import Results, interpolate_cost
 from harness.rig import add_rig_option, check_rig
 
@@ -60,18 +64,26 @@ VARIANTS = {
     "Flower": tuple(f"averaging --every {period}" for period in (16, 8, 32, 80)),
     "DDP": ("allreduce",),  # On the hosts it sends float16.
 }
-PACE = 0.5
+PACE, SPLIT_PACE = 0.5, 2.0
+_PEERS = ("torchft", "Flower")
 _WINDOW = 12  # steps, over which the chart averages the loss
 _TUNING_SEED, _GROWTH, _MAX_LENGTHS = 100, math.sqrt(2), 8
 
 
 class Row(NamedTuple):
-    """A candidate's whole runs, and the seconds in which one site reaches the loss of each."""
+    """A candidate's whole runs, and the seconds in which one site reaches the loss of each with its `baseline`."""
 
     run: Run
     timed: list[Timed]
     alone: list[float]
     baseline: Run
+    baseline_timed: list[Timed]
+
+    @property
+    def time_ratio(self) -> float:
+        return statistics.median(
+            one.seconds / x.seconds for one, x in zip(self.baseline_timed, self.timed, strict=True)
+        )
 
     @property
     def speed_ups(self) -> list[float]:
@@ -87,7 +99,7 @@ def describe(run: Run) -> str:
 
 
 def simulate(run: Run) -> float:
-    return train_with_fit(run, workers=run.sites)[0]
+    return train_with_fit(replace(run, batch=run.site_batch, is_split=False), workers=run.sites)[0]
 
 
 def descend(run: Run, field: str, values: Sequence[float], score: Callable[[Run], float]) -> Run:
@@ -102,7 +114,7 @@ def descend(run: Run, field: str, values: Sequence[float], score: Callable[[Run]
 
 def complete_round(run: Run, steps: float) -> Run:
     """Return `run` with about that many `steps`. The peers need whole rounds, to synchronize at the end."""
-    period = int(run.get_option("every")) if run.library in ("torchft", "Flower") else 1
+    period = int(run.get_option("every")) if run.library in _PEERS else 1
     return replace(run, steps=period * max(1, round(steps / period)))
 
 
@@ -117,6 +129,7 @@ class Benchmark:
             for optimizer in options.optimizers
             for library in options.libraries
             for sites in options.sites
+            if optimizer == "muon" or library not in _PEERS
         ]
         self.link, self._reference = Link(options.rig, options.mbit, options.delay_ms), Link(None, 20, 50)
         if options.paced:
@@ -126,10 +139,13 @@ class Benchmark:
 
     def _make_candidate(self, library: str, sites: int, optimizer: str) -> Run:
         options = self._options
-        rate = 0.0015 if optimizer == "adamw" else 0.01 if options.paced else 0.005
+        paced_rate = 0.01 if options.add_batches else 0.02
+        rate = 0.0015 if optimizer == "adamw" else paced_rate if options.paced else 0.005
         run = Run(options.model, options.batch_size, library, VARIANTS[library][0], sites, optimizer, rate)
-        steps = options.steps * (1.5 if optimizer == "adamw" else 1)
-        return complete_round(replace(run, momentum=0.8, pace=PACE * options.paced), steps)
+        run = replace(run, momentum=0.8, is_split=not options.add_batches, slowness=options.slowness)
+        if options.paced:
+            run = replace(run, pace=SPLIT_PACE if run.is_split else PACE)
+        return complete_round(run, options.steps * (1.5 if optimizer == "adamw" and not run.is_split else 1))
 
     def _get(self, kind: str, run: Run, measure: Callable[[], Any]) -> Any:
         return self._results.get(f"{kind} {run}", f"{kind}: {describe(run)}, {run.steps} steps", measure)
@@ -154,7 +170,7 @@ class Benchmark:
         variants = [replace(run, strategy=strategy) for strategy in VARIANTS[run.library]]
         if self._options.quick or len(variants) == 1:
             return run
-        trials = [complete_round(replace(each, held_out_tokens=1024), 64) for each in variants]
+        trials = [complete_round(replace(each, held_out_tokens=1024), 32 if run.is_split else 64) for each in variants]
         paces = [self.time(trial).seconds / trial.steps for trial in trials]
         timed = [
             replace(x, steps=round(run.steps * min(paces) / pace)) for x, pace in zip(variants, paces, strict=True)
@@ -171,39 +187,65 @@ class Benchmark:
         """Return the seconds in which one site reaches the loss `target`, in runs of about the length of `baseline`."""
         runs, power = dict[int, Timed](), 0
         for _ in range(_MAX_LENGTHS):
-            runs[power] = self.time(lengthen(baseline, power))
+            runs[power] = self._time_length(baseline, power)
             if seconds := interpolate_cost([(each.seconds, each.loss) for _, each in sorted(runs.items())], target):
                 return seconds
             power += 1 if runs[power].loss > target else -1
         return math.nan
 
+    def _time_length(self, baseline: Run, power: int) -> Timed:
+        run = lengthen(baseline, power)
+        if not (run.is_split and power):
+            return self.time(run)
+        # The machine's speed drifts, so both of a candidate's ratios rest on the same run.
+        seconds = self.time(baseline).seconds * run.steps / baseline.steps
+        return self.time(replace(run, pace=0.0))._replace(seconds=seconds)
+
     def make_baseline(self, run: Run) -> Run:
-        """Return the run of one site that should end a little above the loss of `run`."""
+        """Return the recipe of `run` on one site. With added batches, it should end a little above that loss."""
         run = self._make_candidate(OURS, run.sites, run.optimizer)
-        return replace(run, library=ALONE, strategy="allreduce", sites=1, steps=round(run.steps * run.sites**0.6))
+        steps = run.steps if run.is_split else round(run.steps * run.sites**0.6)
+        return replace(run, library=ALONE, strategy="allreduce", sites=1, steps=steps, slowness=1.0)
+
+    def _tune_all(self, threads: ThreadPool) -> list[tuple[Run, Run]]:
+        """Return each candidate with its baseline."""
+        baselines = [self.make_baseline(run) for run in self.candidates]
+        untuned = list(dict.fromkeys([*(run for run in self.candidates if not run.is_split), *baselines]))
+        tuned = dict(zip(untuned, threads.map(self.tune, untuned), strict=True))
+        return [
+            (tuned.get(run) or replace(run, rate=tuned[x].rate, momentum=tuned[x].momentum), tuned[x])
+            for run, x in zip(self.candidates, baselines, strict=True)
+        ]
 
     def measure(self, threads: ThreadPool) -> list[Row]:
         seeds = range(self._options.seeds)
-        untuned = list(dict.fromkeys([*self.candidates, *map(self.make_baseline, self.candidates)]))
-        tuned = dict(zip(untuned, threads.map(self.tune, untuned), strict=True))
-        baselines = [tuned[self.make_baseline(run)] for run in self.candidates]
+        pairs = self._tune_all(threads)
+        baselines = [baseline for _, baseline in pairs]
         if self._options.tune_only:
             return []
-        rows = [
-            Row(self.choose_variant(tuned[run], threads), [], [], x)
-            for run, x in zip(self.candidates, baselines, strict=True)
-        ]
+        rows = [Row(self.choose_variant(run, threads), [], [], baseline, []) for run, baseline in pairs]
         if self._options.paced:  # These runs mostly sleep, so they can share the cores.
-            alone = {lengthen(replace(x, seed=seed), power) for x in baselines for seed in seeds for power in (0, 1)}
+            powers = (0, 1) if self._options.add_batches else (0,)
+            alone = {lengthen(replace(x, seed=seed), power) for x in baselines for seed in seeds for power in powers}
             threads.map(self.time, alone, 1)
         for seed in seeds:  # The runs of a seed follow each other, because the machine's speed drifts.
             for row in rows:
+                row.baseline_timed.append(self.time(replace(row.baseline, seed=seed)))
                 row.timed.append(self.time(replace(row.run, seed=seed)))
-                row.alone.append(self.time_alone(replace(row.baseline, seed=seed), row.timed[-1].loss))
+                if self._options.add_batches:
+                    self.time_alone(replace(row.baseline, seed=seed), row.timed[-1].loss)
+
+        def find_equal_losses(seed: int) -> list[float]:
+            return [self.time_alone(replace(row.baseline, seed=seed), row.timed[seed].loss) for row in rows]
+
+        for row, *seconds in zip(rows, *threads.map(find_equal_losses, seeds), strict=True):
+            row.alone.extend(seconds)
         print()
         for baseline in dict.fromkeys(baselines):
-            step = statistics.median(self.time(replace(baseline, seed=seed)).seconds for seed in seeds) / baseline.steps
-            print(f"{describe(baseline)} for {baseline.steps:,} steps: {step:.3f} s per step")
+            runs = [self.time(replace(baseline, seed=seed)) for seed in seeds]
+            loss, step = statistics.median(x.loss for x in runs), statistics.median(x.seconds for x in runs)
+            step /= baseline.steps
+            print(f"{describe(baseline)} for {baseline.steps:,} steps: test loss {loss:.3f}, {step:.3f} s per step")
         return rows
 
 
@@ -214,12 +256,12 @@ def lengthen(run: Run, power: int) -> Run:
 def print_table(rows: Sequence[Row], title: str) -> None:
     for row in rows:
         print(f"{describe(row.run)}: {statistics.mode(each.choice for each in row.timed) or row.run.strategy}")
-    print(f"\n| {title} | steps | test loss | start-up, s | seconds | one site, s | range | speed-up |")
+    print(f"\n| {title} | steps | test loss | start-up, s | seconds | ends sooner by | to equal loss | range |")
     print("|---|" + "---:|" * 7)
     for row in rows:
         loss, seconds, start_up = (statistics.median(each[index] for each in row.timed) for index in range(3))
-        times = f"{start_up:.1f} | {seconds:.1f} | {statistics.median(row.alone):.1f}"
-        ratios = f"{row.speed_ups[0]:.2f} to {row.speed_ups[-1]:.2f} | {statistics.median(row.speed_ups):.2f}"
+        times = f"{start_up:.1f} | {seconds:.1f} | " + (f"{row.time_ratio:.2f}" if row.run.is_split else "-")
+        ratios = f"{statistics.median(row.speed_ups):.2f} | {row.speed_ups[0]:.2f} to {row.speed_ups[-1]:.2f}"
         print(f"| {name(row.run)} | {row.run.steps:,} | {loss:.3f} | {times} | {ratios} |")
 
 
@@ -255,27 +297,33 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, help="Directory for the results and the chart. Default: a temporary one.")
     parser.add_argument("--quick", action="store_true", help="Do not tune, and take one seed.")
     parser.add_argument("--tune-only", action="store_true", help="Stop before the runs that need an idle machine.")
-    parser.add_argument("--paced", action="store_true", help=f"Train a smaller model in steps of {PACE} s.")
+    parser.add_argument("--paced", action="store_true", help="Train a smaller model, whose steps sleep.")
+    parser.add_argument("--slowness", type=float, default=1.0, help="Factor on the last site's paced steps.")
+    parser.add_argument("--add-batches", action="store_true", help="Give each site a batch of its own.")
     parser.add_argument("--sites", type=int, nargs="+", help="Default: 2, or 2, 4 and 8 with --paced.")
-    parser.add_argument("--steps", type=int, help="Of each site with Muon. Default: 160, or 240 with --paced.")
+    parser.add_argument("--steps", type=int, help="Default: 160, or 240 with --paced.")
     parser.add_argument("--seeds", type=int, help="Default: 3.")
     parser.add_argument("--model")
-    parser.add_argument("--batch-size", type=int, help="Default: 16, or 8 with --paced.")
+    parser.add_argument("--batch-size", type=int, help="Default: 48. With --add-batches it is 16, or 8 with --paced.")
     parser.add_argument("--mbit", type=float, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
-    parser.add_argument("--libraries", nargs="+", choices=list(VARIANTS), help="Default: all that can run.")
+    parser.add_argument("--libraries", nargs="+", choices=list(VARIANTS), help="Default: Anabranch and its peers.")
     parser.add_argument("--optimizers", nargs="+", choices=["muon", "adamw"], default=["muon", "adamw"])
     parser.add_argument("--only-muon", action="store_const", dest="optimizers", const=["muon"])
     options = parser.parse_args()
     # On loopback, torchft's servers would listen on all of this machine's addresses.
-    libraries = list(VARIANTS) if options.rig else [OURS, "DDP"]
-    defaults = {"model": MODEL, "batch_size": 16, "steps": 160, "sites": [2], "libraries": libraries}
+    libraries = [OURS, *_PEERS] if options.rig else [OURS, "DDP"]
+    model, batch, paced_batch = (MODEL, 16, 8) if options.add_batches else (SPLIT_MODEL, 48, 48)
+    defaults = {"model": model, "batch_size": batch, "steps": 160, "sites": [2], "libraries": libraries}
     if options.paced:
-        defaults = {"model": SMALL_MODEL, "batch_size": 8, "steps": 240, "sites": [2, 4, 8], "libraries": [OURS]}
+        defaults = {"model": SMALL_MODEL, "batch_size": paced_batch, "steps": 240, "sites": [2, 4, 8]}
+        defaults["libraries"] = [OURS]
     for option, value in (defaults | {"seeds": 1 if options.quick else 3}).items():
         setattr(options, option, getattr(options, option) or value)
     if options.paced and options.libraries != [OURS]:
         parser.error("Only Anabranch can be paced. Remove --libraries.")
+    if options.slowness != 1 and not options.paced:
+        parser.error("Only a paced site can be slowed. Add --paced.")
     return options
 
 

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import FIRST_EXCEPTION, wait
 from itertools import pairwise
 
 import pytest
@@ -13,7 +14,7 @@ from torch import nn
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
-from anabranch.sites import StepClock
+from anabranch.sites import Lobby, StepClock
 from anabranch.training.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -61,10 +62,10 @@ class Site(anabranch.Callback):
     def on_epoch(self, epoch):
         self.figures.append(epoch.figures.get("rate factor"))
 
-    def fit(self, relay, name, **options):
+    def fit(self, relay, name, data=DATA, **options):
         LOCAL.site, LOCAL.is_training = self, False
         invitation = {"join": relay.address, **relay.invite_by_file(name)}
-        self.result = anabranch.fit(Model(), DATA, callbacks=[self], **COMMON | invitation | options)
+        self.result = anabranch.fit(Model(), data, callbacks=[self], **COMMON | invitation | options)
         return self
 
 
@@ -80,17 +81,19 @@ def relay(tmp_path, monkeypatch):
     coordinator.stop()
 
 
-def start_job(relay, sites, recipe, **later_options):
+def start_job(relay, sites, recipe, split_batches=True, **later_options):
     """Start the first of the `sites` with the `recipe`, and then the others, which adopt it."""
     (name, first), *others = sites.items()
-    futures = [start(first.fit, relay, name, split_batches=True, **recipe)]
+    futures = [start(first.fit, relay, name, split_batches=split_batches, **recipe)]
     with relay.watch() as hub:
         wait_until(lambda: name in str(hub.job.members) or futures[0].done())
     return futures + [start(site.fit, relay, name, dtype="float64", **later_options) for name, site in others]
 
 
 def finish(futures):
-    sites = [future.result(scale_timeout(60)) for future in futures]
+    for future in wait(futures, scale_timeout(60), FIRST_EXCEPTION).done:
+        future.result()
+    sites = [future.result(0) for future in futures]
     assert len({site.result.summary["weights_sha256"] for site in sites}) == 1
     return sites
 
@@ -215,3 +218,93 @@ def test_rate_factor_scales_only_the_normalized_step(name, decay):
 def test_option_that_depends_on_the_size_of_a_share_is_refused(options, message, relay):
     with pytest.raises(UsageError, match=message):
         Site().fit(relay, "a", split_batches=True, **options)
+
+
+# The default.
+
+OPEN = RECIPE | {"start_sites": 2}
+OTHER_DATA = INPUTS, DATA[1].index_fill(0, torch.tensor([77]), 0.0)
+
+
+def read_output(capfd):
+    return " ".join(" ".join(capfd.readouterr()).split())
+
+
+def test_site_with_the_same_examples_and_no_batch_makes_the_job_split_for_good(relay, tmp_path, capfd):
+    alone = Site().fit(relay, "a", **RECIPE)
+    sites = {"a": Site(), "b": Site()}
+    finish(start_job(relay, sites, OPEN | {"out": tmp_path / "a", "progress": True}, None, progress=True))
+    assert all(sorted(list_examples(sites.values(), step)) == sorted(x) for step, x in alone.examples.items())
+    assert read_output(capfd).count("The sites split each batch of 24 examples") == 2
+    assert RunDirectory(tmp_path / "a").read_config()["split_batches"] is True
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "batch", "reason"),
+    [
+        ("b", {"data": OTHER_DATA}, 23, "other training examples"),
+        ("b", {"batch_size": 10}, 10, "named a batch_size"),
+        ("1/2", {}, 20, "a part of the data"),
+    ],
+)
+def test_any_other_site_adds_its_batch_and_both_hear_of_the_option(name, options, batch, reason, relay, capfd):
+    a, b = Site(), Site()
+    finish(start_job(relay, {"a": a, name: b}, OPEN | {"progress": True}, None, progress=True, **options))
+    assert (len(a.examples[0]), len(b.examples[0])) == (23, batch)
+    assert a.examples[0] != b.examples[0]
+    assert a.figures[-1] is None
+    output = read_output(capfd)
+    assert reason in output
+    assert (output.count("Each site adds a batch"), output.count("start a new job with split_batches")) == (2, 2)
+
+
+def test_job_that_adds_gives_its_batch_to_a_site_that_names_none(relay):
+    a, b = finish(start_job(relay, {"a": Site(), "b": Site()}, OPEN, False))
+    assert len(a.examples[0]) == len(b.examples[0]) == 23
+    assert a.examples[0] != b.examples[0]
+
+
+def test_third_site_follows_the_decision_of_the_second(relay):
+    sites = {"a": Site(), "b": Site()}
+    futures = start_job(relay, sites, OPEN | {"start_sites": 3}, None)
+    with relay.watch() as hub:
+        wait_until(lambda: hub.job.splits)
+    with pytest.raises(UsageError, match="split_batches is False here, but True in the job"):
+        Site().fit(relay, "c", dtype="float64", split_batches=False)
+    c = Site()
+    finish([*futures, start(c.fit, relay, "c", OTHER_DATA, dtype="float64", batch_size=2)])
+    assert (len(set(list_examples([*sites.values(), c], 5))), max(c.sizes)) == (22, 2)
+
+
+def test_site_that_loses_the_race_to_decide_follows_the_winner(relay, monkeypatch):
+    decide = Lobby.decide
+    monkeypatch.setattr(Lobby, "decide", lambda lobby, job, splits: decide(lobby, job, splits=not splits))
+    sites = finish(start_job(relay, {"a": Site(), "b": Site()}, OPEN, None, batch_size=5))
+    assert (len(set(list_examples(sites, 0))), max(sites[1].sizes)) == (23, 4)
+
+
+def test_first_site_that_has_trained_alone_hands_over_half_and_resumes_so(relay, tmp_path):
+    def let_b_join(step):
+        if step == 5:
+            futures.append(start(b.fit, relay, "b", dtype="float64", out=tmp_path / "b"))
+        if step >= 5 and not b.examples:
+            time.sleep(0.1)
+
+    futures, b, recipe = [], Site(), RECIPE | {"batch_size": 20, "max_steps": 120, "out": tmp_path / "a"}
+    a = Site(after_step=let_b_join).fit(relay, "a", **recipe)
+    finish(futures)
+    assert [len(a.examples[0]), len(a.examples[119]), len(b.examples[119])] == [20, 10, 10]
+    longer = {"resume": True, "max_steps": 124}
+    sites = {"a": Site(), "b": Site()}
+    finish(start_job(relay, sites, recipe | longer, None, out=tmp_path / "b", **longer))
+    assert len(set(list_examples(sites.values(), 123))) == len(list_examples(sites.values(), 123)) == 20
+
+
+def test_stored_job_keeps_adding(relay, tmp_path):
+    recipe = RECIPE | {"out": tmp_path / "a", "max_steps": 4}
+    Site().fit(relay, "a", **recipe)
+    folder = RunDirectory(tmp_path / "a")
+    folder.write_config(folder.read_config().with_options(order_site=None))  # as release 0.5 wrote it
+    resumed = recipe | {"resume": True, "max_steps": 12, "min_sites": 2}
+    a, b = finish(start_job(relay, {"a": Site(), "b": Site()}, resumed, None))
+    assert len(a.examples[11]) == len(b.examples[11]) == 22

@@ -14,7 +14,7 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
-from anabranch.sites.log.pace import StepClock
+from anabranch.sites.log.step_clock import StepClock
 from anabranch.sites.protocol import exchange
 from anabranch.strategies.sync import carry, site_mean, tuner
 from anabranch.strategies.sync.choice import Choice

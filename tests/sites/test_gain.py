@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.sites.log import pace
+from anabranch.sites.log import step_clock
 from anabranch.sites.log.pace import describe_balance
 
 
@@ -39,8 +39,8 @@ def test_batches_are_counted_if_one_size_is_unknown():
 @pytest.mark.parametrize("every", [1, 4, 50])
 def test_steps_on_a_gpu_are_timed_with_their_queued_work(every, monkeypatch):
     host = SimpleNamespace(now=0.0, waited=0.0, monotonic=lambda: host.now)
-    monkeypatch.setattr(pace, "time", host)
-    clock = pace.StepClock(0, lambda: host.waited, is_queued=True)
+    monkeypatch.setattr(step_clock, "time", host)
+    clock = step_clock.StepClock(0, lambda: host.waited, is_queued=True)
     host.now += 30  # The first step compiles.
     gpu_ends = 0.0
     for step in range(1, 4 * every + 1):

@@ -36,6 +36,7 @@ class Referee:
         self._highest = 0  # the latest round of an unfinished job in this store
         self._resumed = None  # the time and the position at which the job was resumed, until its next round
         self._claimants = set()
+        self._shares = {}  # by position, the part of the batch that each site has taken after that round
         self._replaced = []  # the earlier jobs in the store, each with the time of its end
         self._alone = []  # the times of the last rounds, if they had too few sites
         self._started_at = 0.0
@@ -273,6 +274,19 @@ class Referee:
             steps, other = self._weights.setdefault((trainer.position, index), (trainer.steps, weight))
             if trainer.position.round and (steps != trainer.steps or abs(other - weight) > 1e-9):
                 raise RuleBroken(f"{trainer.site.name} has other weights after round {trainer.position.round}.")
+
+    def check_share(self, trainer, commit):
+        """Check that the members of `commit` divide the whole batch, and that those who only follow it take nothing."""
+        shares = self._shares.setdefault(trainer.position, {})
+        own = trainer.share.positions
+        if shares.setdefault(trainer.site.id, own) != own:
+            raise RuleBroken(f"The processes of {trainer.site.name} disagree about its share.")
+        if len(commit.arrivals) > 1 and not commit.splits:
+            raise RuleBroken("Several sites have added their batches in a job that splits them.")
+        taken = sorted(position for positions in shares.values() for position in positions)
+        is_complete = shares.keys() >= commit.arrivals.keys()
+        if commit.splits and taken != (list(range(trainer.share.batch)) if is_complete else sorted(set(taken))):
+            raise RuleBroken(f"The sites disagree about their shares after round {trainer.position.round}.")
 
     def check_transfer(self, trainer, before, history):
         turn = find_branch(trainer.membership.rollbacks) - find_branch(history)

@@ -7,6 +7,7 @@
 
 A seed draws 2 to 8 sites, their sizes, speeds, links and options, and a few faults that may overlap. Then everything is
 repaired, and all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
+In every third seed, the sites split their batches.
 """
 
 import argparse
@@ -46,9 +47,12 @@ from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
+from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.strategies.sync.job_steps import JobSteps
 
 RECOVERY_SECONDS = 150
 EVERY = 3
+JOB_BATCH = 24
 SHAPES = [torch.Size([2, 2]), torch.Size([5])]
 WHOLE = torch.arange(9)
 PIECE_BYTES = 64
@@ -113,10 +117,13 @@ class Trainer:
             site_rank=self.rank,
             system=self.process,
             network=self.process,
+            options={"split_batches": True} if job.splits and site.name != "a" else {},  # That one leaves it open.
         )
         reduce = partial(site.reduce, self.process)
         processes = SiteProcesses(self.rank, settings.site_size, reduce, is_sharded(site.id))
         membership = self.membership = Membership(settings, site.origin, processes)
+        self.share, self.job_steps = BatchShare(JOB_BATCH, JOB_BATCH), JobSteps(membership)
+        self.job_steps.begin_task(0, 0, self.share if job.splits else None)
         self._attach(site.origin, site.base)
         try:
             self._enter()
@@ -210,6 +217,8 @@ class Trainer:
 
     def _run_round(self, phase, share):
         site, membership, whole = self.site, self.membership, self.layout.whole
+        batch = len(self.share.positions) if site.job.splits else get_batch(site.name)
+        share = share if batch else 0
         size = make_update(site.name, self.steps) * share
         update = size * (self.positions + 1).double()
         preparation = 2 * TIMEOUT if (site.name, self.steps) == site.job.long_preparation else 0
@@ -235,7 +244,7 @@ class Trainer:
 
         checksum = float(self.weights.sum())
         sample = membership.processes.sum(checksum) if is_sharded(site.id) else [checksum]
-        arrival = Arrival((self.steps + 1) * EVERY, phase, 1, size, 1, share, get_batch(site.name))
+        arrival = Arrival((self.steps + 1) * EVERY, phase, 1, size, 1, share, batch, site.pace * batch / JOB_BATCH)
         # Every process has an opinion of its own, and the weights stay equal only if one of those holds for all.
         wanted = random.Random(f"{site.id} {self.rank} {self.steps // 3}").choice([0.5, 1.0, 2.0])
         proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward, choice=json.dumps({"rate": wanted}))
@@ -247,7 +256,7 @@ class Trainer:
             membership.processes.join_copies(total)
         if phase == REGULAR:
             shares = {get_name(member): arrival.share for member, arrival in membership.last.arrivals.items()}
-            examples = {name: share * get_batch(name) for name, share in shares.items()}
+            examples = {get_name(member): x.share * x.batch for member, x in membership.last.arrivals.items()}
             mean = sum(n * make_update(name, self.steps) * shares[name] for name, n in examples.items())
             if not torch.allclose(total / weight, mean / (sum(examples.values()) or 1) * (self.positions + 1).double()):
                 raise RuleBroken(f"{site.name} has applied another mean than that of {shares}.")
@@ -257,6 +266,10 @@ class Trainer:
             site.has_trained |= not is_replayed
             site.job.faults["rounds that were replayed" if is_replayed else "rounds that were cut short"] += share < 1
             site.job.referee.check_weights(self)
+            self.job_steps.follow_commit(membership.last)
+            if site.job.splits:
+                site.job.referee.check_share(self, membership.last)
+                site.job.faults["new shares"] += batch != len(self.share.positions)
 
 
 class Site:
@@ -316,7 +329,7 @@ class SimulatedJob:
     """The sites and the coordinator of one seed, and the faults that strike them."""
 
     def __init__(self, seed, on_write):
-        self._on_write = on_write
+        self._on_write, self.splits = on_write, seed % 3 == 2
         rng = self.rng = random.Random(seed)
         self.world = World(random.Random(f"delays {seed}"))
         self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])

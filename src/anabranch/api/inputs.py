@@ -252,7 +252,7 @@ class FitInputs:
             scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
             reload_each_epoch=not self.cache,
-            length=self._compute_epoch_length(config, 1 if comm else config.parallel.workers),
+            length=self._compute_epoch_length(config, 1 if comm else config.parallel.batches_per_step),
             pool=None if comm is None else partial(pool_partitions, comm),
             dtype=config.training.feature_dtype,
             as_pictures=partial(self._needs_scaling, batch_size),

@@ -32,7 +32,7 @@ from anabranch.simulation.sweep import (
 from anabranch.simulation.sweep_tables import format_sweep_tables
 from anabranch.training.build import call_without_weights
 from anabranch.training.config.arguments import SimulateArguments, as_config, check_inputs_not_overwritten, parse
-from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.checks import check_adds_batches, check_before_launch
 from anabranch.training.config.schema import Config
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, default_run_path
@@ -105,6 +105,7 @@ def _make_checked_config(options: SimulateArguments) -> Config:
     config, target = as_config(options), options.target_error
     if config.parallel.world not in ("auto", "simulated"):
         raise UsageError(f"`anabranch simulate` cannot use --backend {config.parallel.world}. Remove --backend.")
+    check_adds_batches(config, "simulate")
     if target is not None and not 0 < target < 1:
         raise UsageError(f"--target-error must be a fraction between 0 and 1, not {target}. Write 0.05 for 5%.")
     if target is not None and options.timing_only:

@@ -107,13 +107,19 @@ class Accumulated(Wrapped):
         parts: Number of minibatches, of nearly equal size, or a function that returns it for each batch. A batch with
             fewer examples is split into single examples.
         counter: Rule that weights the minibatches by their labels. Without it, they count equally.
+        is_by_size: Function that returns whether they count by their examples instead of equally.
     """
 
     def __init__(
-        self, objective: Objective, parts: int | Callable[[], int], counter: LabelCounter | None = None
+        self,
+        objective: Objective,
+        parts: int | Callable[[], int],
+        counter: LabelCounter | None = None,
+        is_by_size: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(objective)
         self._parts, self._counter = parts, counter
+        self._is_by_size = is_by_size
         self._sum = torch.zeros_like(objective.weights)
         self._unused: list[int] | None = None
 
@@ -136,6 +142,8 @@ class Accumulated(Wrapped):
         weights = None
         if self._counter:
             weights = self._counter.compute_weights([self._counter.count(part.y) for part in parts], sizes)
+        if weights is None and self._is_by_size():
+            weights = [size * len(parts) / len(batch) for size in sizes]
         # A minibatch without labels is left out, because its gradient may be NaN.
         terms = [term for term in zip(parts, weights or [1.0] * len(parts), weights or sizes, strict=True) if term[1]]
         total = 0.0

@@ -18,8 +18,11 @@ from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
     from anabranch.sites.definition import (
+        EXAMPLES_HASH,
         LOCAL,
         MAX_DEFINITION_BYTES,
+        ORDER_SITE,
+        SPLIT_BATCHES,
         JobDefinition,
         Property,
         Scalar,
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
         parse_choice,
         shorten,
     )
+    from anabranch.sites.log.gain import describe_gain, read_gain
     from anabranch.sites.log.heartbeats import choose_beat_seconds
     from anabranch.sites.log.job import (
         CLOSING,
@@ -43,9 +47,10 @@ if TYPE_CHECKING:
         make_token,
     )
     from anabranch.sites.log.origins import UNKNOWN_MODEL
-    from anabranch.sites.log.pace import StepClock, describe_balance
+    from anabranch.sites.log.pace import describe_balance, describe_shares
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
     from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share
+    from anabranch.sites.log.step_clock import StepClock
     from anabranch.sites.log.verdicts import Arrival
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
@@ -77,11 +82,14 @@ if TYPE_CHECKING:
 __all__ = [
     "CLOSING",
     "ENDING",
+    "EXAMPLES_HASH",
     "HASH_BITS",
     "LOCAL",
     "MAX_DEFINITION_BYTES",
+    "ORDER_SITE",
     "REGULAR",
     "SITE_CONNECTIONS",
+    "SPLIT_BATCHES",
     "UNKNOWN_MODEL",
     "Arrival",
     "Commit",
@@ -119,6 +127,8 @@ __all__ = [
     "choose_beat_seconds",
     "compare_properties",
     "describe_balance",
+    "describe_gain",
+    "describe_shares",
     "divide_batch",
     "divide_equally",
     "explain_differences",
@@ -137,6 +147,7 @@ __all__ = [
     "merge_histories",
     "parse_choice",
     "parse_relay_address",
+    "read_gain",
     "shorten",
 ]
 
@@ -144,12 +155,14 @@ export_lazily(
     __name__,
     {
         "sites.definition": "LOCAL MAX_DEFINITION_BYTES JobDefinition Property Scalar compare_properties "
-        "format_difference hash_text make_definition_error parse_choice shorten",
+        "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES",
+        "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS",
         "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",
-        "sites.log.pace": "StepClock describe_balance",
+        "sites.log.pace": "describe_balance describe_shares",
+        "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
         "sites.log.shares": "divide_batch divide_equally locate_share",
         "sites.log.verdicts": "Arrival",

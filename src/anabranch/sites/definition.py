@@ -21,12 +21,25 @@ DEFINITION_FORMAT = 1
 LOCAL = "(local)"
 """The value of an option that stands for code or for a path. Each site must name its own."""
 
+SPLIT_BATCHES = "split_batches"
+"""The option that tells whether the sites divide each batch. A job without it leaves that to its first further site."""
+EXAMPLES_HASH = "examples_hash"
+"""The entry among the options of such a job that identifies the training examples of its first site."""
+ORDER_SITE = "order_site"
+"""The option with the name of the site whose order of the data all sites use, if they divide each batch."""
+
 MAX_DEFINITION_BYTES = 3 << 20
 MAX_ENTRIES = 6000
 MAX_TEXT = 1000
 ROUNDING = 2e-4
 """The fraction of their size by which the numbers of a property may differ."""
 
+_BATCH_OPTIONS = {
+    "batch_size": "the batch size",
+    "accumulate": "the accumulation",
+    "finetune_batch_size": "the batch size in fine-tuning",
+    ORDER_SITE: "the site that orders the batches",
+}
 _MAX_OPTIONS = 200
 _MAX_NUMBERS = 16
 _FIELDS = ("format", "options", "settings", "properties", "preparation")
@@ -87,6 +100,22 @@ class JobDefinition:
     def min_sites(self) -> Scalar:
         """The number of sites below which the job waits."""
         return self.options.get("min_replicas", 1)
+
+    @property
+    def splits(self) -> bool | None:
+        """Whether the sites divide each batch, or None if this does not say."""
+        value = self.options.get(SPLIT_BATCHES)
+        return None if value is None else bool(value)
+
+    def list_batch_differences(self, job: "JobDefinition", splits: bool | None) -> dict[str, str]:
+        """Return a phrase for each way in which this site's batches do not fit a `job` that `splits` them or not."""
+        if None not in (self.splits, splits) and self.splits != splits:
+            return {SPLIT_BATCHES: format_difference(SPLIT_BATCHES, self.splits, splits)}
+        return {
+            phrase: format_difference(phrase, self.options.get(name), job.options.get(name))
+            for name, phrase in _BATCH_OPTIONS.items()
+            if (self.splits or splits) and self.options.get(name) != job.options.get(name)
+        }
 
     def list_differences(self, job: "JobDefinition") -> dict[str, str]:
         """Return a phrase for each setting and property in which this site's definition differs from the `job`'s."""

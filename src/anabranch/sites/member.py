@@ -22,13 +22,14 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
 from anabranch.errors import UsageError
-from anabranch.sites.definition import parse_choice
+from anabranch.sites.definition import SPLIT_BATCHES, parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import list_missed
 from anabranch.sites.log.verdicts import Arrival
+from anabranch.sites.monitoring.gain_meter import GainMeter
 from anabranch.sites.monitoring.monitor import OVERLOADED
 from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.monitoring.remarks import Remarks, list_dropped, list_rejected
@@ -140,6 +141,7 @@ class Membership:
         last: The last round that the site has applied.
         waited: Seconds that training has waited for other sites.
         progress: The meter through which training shows its loss and speed to those who watch the job.
+        gain: The meter of the time that the sites save, if they divide each batch.
         activity: The watch that tells a stall of training from an evaluation or the like.
         recovery: The sites that have trained this one's state, which its checkpoints should record.
     """
@@ -158,6 +160,7 @@ class Membership:
         self._hooks = Hooks()
         self._remarks = Remarks(settings.site)
         self.progress = ProgressMeter(self.protocol.client, self.protocol.links.meter)
+        self.gain = GainMeter(settings.site)
         self.activity = self.protocol.activity
         self.recovery = self.protocol.admission.recovery
         self._members = [self.name]
@@ -292,6 +295,7 @@ class Membership:
         """Note that the next rounds end a task that another follows, so they may differ from those before."""
         self.protocol.exchanger.forget()
         self.activity.forget_steps()
+        self.gain.restart()
 
     def find_due_step(self) -> int:
         """Return the step up to which this site should skip, because others wait for it there, or 0. Call it often."""
@@ -459,9 +463,20 @@ class Membership:
             if self._awaited:
                 entry["awaited"] = self._awaited
                 self._awaited = ""
+            if last.splits:
+                entry |= self._measure_gain(last)
             work = {get_name(site): [x.share, x.batch, x.step_seconds] for site, x in last.arrivals.items()}
             self._log("round", **entry, work=work, parent=before.history, waited=round(self._system.now() - began, 3))
         return outcome.result, _compute_mean_weight(last)
+
+    def _measure_gain(self, commit: Commit) -> Record:
+        """Return the entries of the log for `commit`, a round of a job that splits its batches."""
+        if (gain := self.gain.add_round(commit, self._system.now(), self.waited)) is None:
+            return {SPLIT_BATCHES: True}
+        self.progress.report_gain(self.gain.total)
+        if warning := self.gain.take_warning():
+            self._warn(warning)
+        return {SPLIT_BATCHES: True, "gain": gain._asdict()}
 
     def admit(self, export: Export, *, is_idle: bool = False) -> None:
         """Begin to send the training state that `export` returns to a site that waits to join the job, if any.
@@ -697,6 +712,7 @@ class Membership:
         else:
             self._report(text)
         client.longest_pause = 0.0
+        self.gain.restart()
         self.protocol.transfer.use_message(job)
         client.update_status(step=steps)
         self.is_following = True

@@ -176,15 +176,16 @@ class SiteSettings:
         """The hash of the shared settings."""
         return hash_text(json.dumps(self.definition.settings))
 
-    def describe_difference(self, published: str, *, is_running: bool = True) -> str:
+    def describe_difference(self, published: str, *, is_running: bool = True, splits: bool | None = None) -> str:
         """Return how this site differs from the definition that a job has `published` and what to do, or "" if it fits.
 
-        Only a job that `is_running` insists on its least number of sites.
+        Only a job that `is_running` insists on its least number of sites. `splits` is that of the `Job`.
         """
         job = JobDefinition.parse(published)
         differences = self.definition.list_differences(job)
         if not differences and list(job.settings) != list(self.definition.settings):
             differences["order"] = "the parameters have another order here than in the job"
+        differences |= self.definition.list_batch_differences(job, splits)
         if is_running and job.min_sites != self.min_replicas:
             differences[_MIN_SITES] = format_difference(_MIN_SITES, self.min_replicas, job.min_sites)
         return explain_differences(differences, {_SIZE: _SIZE_REMEDY, _MIN_SITES: _MIN_SITES_REMEDY, **self.remedies})

@@ -15,7 +15,13 @@ T = TypeVar("T")
 
 
 class System:
-    """The real clock, threads and random IDs."""
+    """The real clock, threads and random IDs.
+
+    Attributes:
+        thread_seconds: The processor time of the threads that have ended.
+    """
+
+    thread_seconds = 0.0
 
     def now(self) -> float:
         """Return the seconds on a clock that never goes back."""
@@ -43,6 +49,7 @@ class System:
                 _release_frames(error)
                 work[0][1].set_exception(error)
             work.clear()
+            self.thread_seconds += time.thread_time()
 
         threading.Thread(target=run, daemon=True, name="anabranch sites").start()
         return future

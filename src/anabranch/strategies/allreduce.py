@@ -95,10 +95,10 @@ class Allreduce:
         scope = find_lockstep_scope(task.objective)
         task.keep("weights", w, scope=scope)
         optimizer = task.optimizer(self.rule, w, scope=scope)
-        balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
-        can_overlap = not self.balance and self.push == GRADIENTS
+        balancer = LoadBalancer.create(task, comm, is_requested=self.balance)
+        can_overlap = not (self.balance or balancer) and self.push == GRADIENTS
         overlap = resolve_overlap(self.overlap, task.objective, comm, self.compress, possible=can_overlap)
-        epochs = (balancer.batches() if balancer else batches for batches in task.epochs(comm, stepwise=True))
+        epochs = (balancer.batches(batches) if balancer else batches for batches in task.epochs(comm, stepwise=True))
         if not overlap and self.compress == NONE and self.push == GRADIENTS and can_shard(self, task, comm):
             yield from ShardedUpdate(task, comm, optimizer, balancer).train(epochs)
             return

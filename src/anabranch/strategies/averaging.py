@@ -125,7 +125,7 @@ class Averaging:
             return [place < n_selected for place in task.random_permutation(comm.size, round_number)]
 
         optimizer = task.optimizer(self.rule, w)
-        balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
+        balancer = LoadBalancer.create(task, comm, is_requested=self.balance)
         averager = Averager(
             task,
             comm,
@@ -150,7 +150,7 @@ class Averaging:
         if self.proximal:
             rounds = replace(rounds, descend=partial(self._proximal_step, task.objective, optimizer, common))
         for batches in task.epochs(comm, stepwise=True):  # (7)
-            yield from rounds.epoch(balancer.batches() if balancer else batches)  # (3) to (6)
+            yield from rounds.epoch(balancer.batches(batches) if balancer else batches)  # (3) to (6)
         rounds.end()
 
     def _make_weight(self, task: Task, comm: Communicator, select: Callable[[int], list[bool]]) -> Callable[[], float]:

@@ -261,7 +261,7 @@ class _Change:
     def _count_steps(self, plan: Plan) -> int:
         """Return the length of a run that has `plan` from its start."""
         parallel = self.run.config.parallel
-        workers = (parse_site_part(parallel.site or "") or (0, parallel.workers))[1]
+        workers = (parse_site_part(parallel.site or "") or (0, parallel.batches_per_step))[1]
         per_epoch = sharding.steps_per_epoch(self.run.dataset.examples, workers, plan.make_stage(0).batch)
         per_epoch = self.run.config.training.epoch_steps or per_epoch
         return min(steps for steps in (plan.max_steps, plan.epochs and plan.epochs * per_epoch) if steps)

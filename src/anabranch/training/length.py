@@ -45,7 +45,7 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
 def _log_length(config: Config, epochs: int, steps_per_epoch: int) -> None:
     """Say how long a language model will train, since one epoch of a corpus can take months."""
     steps, training = epochs * steps_per_epoch, config.training
-    examples = (training.batch_size or 1) * training.accumulate * config.parallel.workers
+    examples = (training.batch_size or 1) * training.accumulate * config.parallel.batches_per_step
     tokens = steps * examples * get_context(config.model.description)
     length = f"Training takes {format_count(epochs, 'epoch')}: {format_count(steps, 'step')}, about {tokens:,} tokens."
     if steps >= _LONG_RUN_STEPS and trains_by_steps(config.capabilities()):

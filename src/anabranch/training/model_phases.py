@@ -15,7 +15,7 @@ from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import broadcast_tensors, find_differences
 from anabranch.data.examples import Rows
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.errors import AnabranchError, PeerLost, flag
+from anabranch.errors import AnabranchError, PeerLost, UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.blocks import recomputing
 from anabranch.models.compiling import compiling
@@ -26,6 +26,7 @@ from anabranch.objectives.evaluation.classification import GuessingCheck, comput
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.sharing import share_state
 from anabranch.optim.clipping import NormMode
+from anabranch.sites import SPLIT_BATCHES
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.registry.catalogue import name_of
@@ -54,6 +55,8 @@ from anabranch.training.inputs.data_servers import (
 from anabranch.training.inputs.own_rows import OwnRows
 from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.inspection.label_counting import share_label_counter
+from anabranch.training.joining.describing import get_job_value
+from anabranch.training.joining.splitting import ADDING, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
@@ -68,7 +71,7 @@ from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
-from anabranch.utils.formatting import format_count, format_memory_size
+from anabranch.utils.formatting import format_memory_size
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import log_wrapped, logger
@@ -247,6 +250,13 @@ class ModelWorkload:
                 is_first=self.backend.is_leader,
                 order_site=run.config.parallel.order_site,
             )
+        elif run.config.parallel.batches_per_step < phase.workers:
+            if run.dataset.partitions:
+                raise UsageError(
+                    f"With {flag('split_batches')}, every worker needs all of the data, but each has only its own. "
+                    "Remove that option."
+                )
+            shard = Shard.whole_for_each(rows, phase.batch, run.seed, run.numerics.weight_dtype)
         elif run.dataset.partitions:
             shard = Shard.from_local_data(
                 rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype
@@ -340,13 +350,19 @@ class ModelPhases(ResolvedPhases):
     def _split_batches(self, phase: Phase[Any], module: torch.nn.Module) -> tuple[Phase[Any], BatchShare | None]:
         """Return `phase` with the accumulation that the whole batch needs here, and this site's part of the batch."""
         options = self._run.config.parallel
-        if not (self._site and options.split_batches):
+        splits = (
+            get_job_value(self._run.config, SPLIT_BATCHES) if self._site else options.batches_per_step < phase.workers
+        )
+        if splits is False:
+            if self._site:
+                log_wrapped(f"{ADDING}.")
             return phase, None
         microbatch = options.microbatch_size or phase.batch // phase.plan.accumulate
         has_batch_norm = any(map(is_batch_norm, module.modules()))
         share = BatchShare(phase.batch, microbatch, _LEAST_WITH_BATCH_NORM if has_batch_norm else 1)
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
-        log_wrapped(f"The sites split each batch of {format_count(phase.batch, 'example')} by their speeds.{limit}")
+        if self._site and splits:  # Otherwise it is said once the first further site has decided.
+            log_wrapped(describe_splitting(phase.batch) + limit)
         return replace(phase, plan=replace(phase.plan, accumulate=share.count_microbatches())), share
 
     def _pretrain(self, phase: Phase[Any], comm: Communicator) -> None:

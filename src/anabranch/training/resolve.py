@@ -329,8 +329,8 @@ def _plan_run(
         check_tensorboard()
     if config.run.track:
         check_tracker(config.run.track)
-    check_sharding(examples, config.parallel.workers, options.batch)
-    _check_accumulated(options, examples // config.parallel.workers)
+    check_sharding(examples, config.parallel.batches_per_step, options.batch)
+    _check_accumulated(options, examples // config.parallel.batches_per_step)
     training = (
         plans.plan_pretraining(config, user_objects.strategy)
         if layerwise
@@ -384,7 +384,7 @@ def _check_accumulated(options: PhaseOptions, shard_size: int) -> None:
 
 def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
-    check_sharding(examples, config.finetuning_workers, options.batch)
+    check_sharding(examples, min(config.finetuning_workers, config.parallel.batches_per_step), options.batch)
     phase = plans.plan_finetuning(config, user_objects.strategy)
     options.check_momentum()
     if config.parallel.join is not None:
@@ -401,7 +401,7 @@ def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -
 
 def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
     """Raise if training would produce a batch of one example that the user's network cannot handle."""
-    n, workers, accumulate = run.dataset.examples, run.workers, run.training.plan.accumulate
+    n, workers, accumulate = run.dataset.examples, run.config.parallel.batches_per_step, run.training.plan.accumulate
 
     def avoids_single_examples(size: int) -> bool:
         return smallest_batch(n, workers, size * accumulate) // accumulate // run.config.parallel.microbatches > 1

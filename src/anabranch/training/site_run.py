@@ -23,6 +23,7 @@ from anabranch.models import DBN
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
 from anabranch.sites import (
+    SPLIT_BATCHES,
     UNKNOWN_MODEL,
     Hooks,
     JobDefinition,
@@ -32,6 +33,8 @@ from anabranch.sites import (
     Rejoined,
     SiteHistory,
     SiteProcesses,
+    describe_gain,
+    describe_shares,
     find_coordinator,
     hash_text,
     parse_choice,
@@ -65,7 +68,9 @@ from anabranch.training.joining.describing import (
     describe_preparation,
     describe_properties,
     describe_settings,
+    get_job_value,
 )
+from anabranch.training.joining.splitting import ADDING, describe_option, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Plan
 from anabranch.training.replica import ModelReplica
@@ -74,14 +79,18 @@ from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.site_phases import JobPhase, PhaseChanged
 from anabranch.types import Step
+from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 from anabranch.utils.means import WEIGHT, average_answers
 from anabranch.utils.notices import notice
+from anabranch.utils.status import log_wrapped
 
 _REPETITION = "#repetition"  # No site has this name.
 _UNEVEN = 1.3
 _TASK = "task number"
 _LAYER = "layer."
 _RESULT_SECONDS = 60.0
+_FIRST_GAIN_SECONDS = 15.0
+_MAX_GAIN_PAUSE_SECONDS = 600.0
 _SLOWER = 10  # times as long as this site's, another's evaluation may take
 
 
@@ -150,6 +159,8 @@ class SiteRun:
     _phases: Sequence[JobPhase] = field(init=False)
     _received: TaskState | None = field(default=None, init=False)  # the state from which the next task continues
     _checked_names: set[str] = field(default_factory=set, init=False)
+    _knows_decision: bool = field(default=False, init=False)
+    _next_gain_seconds: float = field(default=_FIRST_GAIN_SECONDS, init=False)
 
     @property
     def _name(self) -> str:
@@ -448,10 +459,35 @@ class SiteRun:
                 f"another site its own {fewest:.1f} times. To give a site more parts, name it like 0-1/3."
             )
 
+    def _note_decision(self, entry: Record) -> None:
+        """Say and store what the first further site has decided, if this site had left the use of its batch open."""
+        splits = SPLIT_BATCHES in entry
+        is_open = get_job_value(self.run.config, SPLIT_BATCHES) is None and not self._knows_decision
+        if not (is_open and (splits or len(entry.get("members", ())) > 1)):
+            return
+        self._knows_decision = True
+        log_wrapped(describe_splitting(self._steps.batch) if splits else f"{ADDING}. {describe_option()}")
+        if self.folder:
+            self.folder.write_config(self.folder.read_config().with_options(split_batches=splits))
+
+    def _show_gain(self, entry: Record) -> None:
+        """Print the shares and the gain, at first soon and then ever more rarely."""
+        if "gain" not in entry or not self._membership:
+            return
+        gain = self._membership.gain.total
+        if gain.seconds >= self._next_gain_seconds:
+            self._next_gain_seconds = gain.seconds + min(gain.seconds, _MAX_GAIN_PAUSE_SECONDS)
+            counts = {name: count for name, (_, count, _) in entry["work"].items()}
+            shares = describe_shares({name: count / sum(counts.values()) for name, count in counts.items()}, "batch")
+            for line in wrap_lines(escape_unprintable(f"{shares} {describe_gain(gain, is_running=True)}"), COLUMNS):
+                self.display.print_status(line)
+
     def _record(self, entry: Record) -> None:
         if self.ranks.rank == 0:
             self._check_repetition(entry)
             self._check_parts(entry.get("members", ()))
+            self._note_decision(entry)
+            self._show_gain(entry)
             self.journal.record_round(entry)
         if self.folder and self.ranks.rank == 0:
             self.folder.append_membership(entry)

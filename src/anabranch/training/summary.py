@@ -214,8 +214,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     if sites := describe_sites(membership := folder.read_membership()):
         lines += wrap_lines(sites, COLUMNS)
         unit = "tokens" if summary.get("tokens_per_second") else "examples"
-        is_split = bool(folder.read_config_tables().get("parallel", {}).get("split_batches"))
-        if balance := describe_balance(membership, unit, is_split=is_split):
+        if balance := describe_balance(membership, unit):
             lines += wrap_lines(balance, COLUMNS)
     lines += _format_site_results(summary)
     if likelihood := summary.get("likelihood"):

@@ -142,10 +142,10 @@ def supervise(
         freezable=plan.freezable,
         counter=plan.counter,
     )
-    if plan.accumulate > 1:
-        objective = Accumulated(
-            objective, shard.share.count_microbatches if shard.share else plan.accumulate, plan.counter
-        )
+    if plan.accumulate > 1 and (share := shard.share):  # A share rarely falls into equal minibatches.
+        objective = Accumulated(objective, share.count_microbatches, plan.counter, lambda: share.fraction < 1)
+    elif plan.accumulate > 1:
+        objective = Accumulated(objective, plan.accumulate, plan.counter)
     if plan.counter:
         objective = Counted(objective, plan.counter)
     watcher = journal if isinstance(journal, NullJournal) else NullJournal()

@@ -147,6 +147,13 @@ def format_duration(seconds: float) -> str:
     return f"{format_three_digits(seconds * scale)} {unit}"
 
 
+def format_time_span(seconds: float) -> str:
+    """Format the time of a job or of a wait in whole seconds, in whole minutes or in hours, such as '12 min'."""
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 10_000 else format_duration(seconds)
+
+
 def choose_time_unit(seconds: float) -> tuple[str, float]:
     """Return the unit in which to display a duration, and the factor that converts seconds to that unit."""
     return next((unit for unit in UNITS if seconds * unit[1] >= 0.9995), UNITS[-1])

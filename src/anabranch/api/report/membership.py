@@ -8,6 +8,7 @@ import numpy as np
 from anabranch.api.report.charts import build_line_chart, escape_markup
 from anabranch.api.report.page import Chart, Section, Table
 from anabranch.api.report.records import Json, Run
+from anabranch.sites import describe_balance
 from anabranch.utils.charts import Axis, Series
 from anabranch.utils.formatting import format_count, format_duration
 
@@ -31,10 +32,12 @@ def build_membership_section(run: Run) -> Section | None:
     )
     if run.summary is None:
         text += " Only completed rounds appear here. To see whether the job is waiting now, run anabranch status."
+    unit = "tokens" if (run.summary or {}).get("tokens_per_second") else "examples"
+    texts = tuple(filter(None, (text, describe_balance(run.membership, unit))))
     chart = build_line_chart("membership", "Contributors", note, series, *axes)
     chart.figure["layout"]["yaxis"]["ticktext"] = [*map(escape_markup, names)]
     table = Table(caption, ("step", "change"), tuple(changes[-_MAX_CHANGES:]), words=True)
-    return Section("sites", "Sites", (text,), (chart, *_build_loss_charts(run, rounds), table))
+    return Section("sites", "Sites", texts, (chart, *_build_loss_charts(run, rounds), table))
 
 
 def _build_loss_charts(run: Run, rounds: Sequence[Json]) -> list[Chart]:
@@ -78,5 +81,6 @@ def _iter_changes(log: Sequence[Json]) -> Iterator[tuple[str, str]]:
         if new := [name for name in entry["members"] if name not in members or name in entry["dropped"]]:
             yield step, f"{', '.join(new)} took part from this round on."
         idle = [name for name in entry["members"] if name not in entry["contributors"]]
+        idle = [name for name in idle if entry.get("work", {}).get(name, [1])[0]]  # A newcomer has no share at first.
         yield from ((step, f"The update of {name} was not finite, or far too large.") for name in idle)
         members = entry["members"]

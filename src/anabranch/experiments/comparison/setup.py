@@ -41,7 +41,7 @@ from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.registry.parser import Strategies
 from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
-from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.checks import check_adds_batches, check_before_launch
 from anabranch.training.config.defaults import SMALL_MODULE
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
@@ -100,6 +100,7 @@ class Setup:
             command_line = (*cell.common, "--rules", str(self.terms.rules), "--steps", self.terms.steps)
             self.parsed[cell.common] = parse_run_config(cell.candidate, command_line)
         config = self.parsed[cell.common].with_options(**cell.settings, test_each_epoch=True)
+        check_adds_batches(config, "compare")
         return config.with_options(world="simulated") if self.terms.world == "simulated" else config
 
     def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:

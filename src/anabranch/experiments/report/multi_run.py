@@ -16,6 +16,7 @@ from anabranch.api.report.records import Run, get_common_split, read_run
 from anabranch.api.report.sections import build_staleness_charts, format_flag, format_option_value
 from anabranch.errors import UsageError
 from anabranch.experiments.report.simulation import is_simulation
+from anabranch.experiments.report.sites import build_sites_section
 from anabranch.training.listing import format_result
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
@@ -80,7 +81,9 @@ def make_unique_names(paths: Sequence[Path]) -> list[str]:
 def build_multi_run_page(runs: Sequence[Run]) -> Page:
     """Build the report that compares `runs`."""
     learning = build_learning_section(runs)
+    scores = find_scores(runs)
     sections: list[Section | None] = [
+        build_sites_section(runs, scores.title + (" (%)" if scores.is_percent else ""), scores.values),
         build_results_section(runs),
         learning,
         _section("time", "Time breakdown", [*build_time_charts(runs), *build_training_time_charts(runs)]),

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NewType
 
 from anabranch.sites.log.verdicts import Arrival, parse_arrival
 
-PROTOCOL = 3
+PROTOCOL = 4
 """The version of the protocol. Sites and relays with different versions refuse each other."""
 
 # Sites compare the reasons that others have sent with these texts, so they are part of the protocol.
@@ -256,6 +256,19 @@ class Resume(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Decide(Event):
+    """Settles whether a job that has left it open `splits` its batches. The `Lobby` or `Admission` posts it.
+
+    Attributes:
+        job_id: That of the job, as in `Position`.
+    """
+
+    kind = "decide"
+    job_id: int
+    splits: bool
+
+
+@dataclass(frozen=True, kw_only=True)
 class Snapshot(Event):
     """Stands for all the events that have led to `job`. `StoreClient` replaces a long log with it."""
 
@@ -263,7 +276,7 @@ class Snapshot(Event):
     job: JobJson = field(repr=False)
 
 
-SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Request, Admit, Cancel, Enter, Claim, Resume)
+SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Request, Admit, Cancel, Enter, Claim, Resume, Decide)
 """The events that a site may send to the relay, which keeps the roster itself and needs no snapshot."""
 
 _KINDS: dict[str, type[Event]] = {each.kind: each for each in (*SITE_EVENTS, Hello, Forget, Snapshot)}

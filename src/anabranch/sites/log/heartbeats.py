@@ -160,6 +160,8 @@ class SiteStatus:
     """The `time` after which those speeds are outdated. `ProgressMeter` -> `JobMonitor`."""
     link_bytes_per_second: float | None = None
     """The rate at which it has sent its last update. `ProgressMeter` -> `JobMonitor`."""
+    gain: tuple[float, float, str, bool] | None = None
+    """The `Gain` in all of its rounds. `ProgressMeter` -> `JobMonitor`."""
 
     @property
     def is_empty(self) -> bool:
@@ -214,6 +216,11 @@ def _parse_round_loss(value: Any) -> tuple[int, float]:
     return _to_integer(number), _to_number(loss)
 
 
+def _parse_gain(value: Any) -> tuple[float, float, str, bool]:
+    seconds, saved, fastest, is_bound = value
+    return _to_number(seconds), _to_number(saved), _to_text(fastest), _to_flag(is_bound)
+
+
 _TYPE_PARSERS: dict[object, Callable[[Any], Any]] = {
     bool | None: _to_flag,
     str | None: _to_text,
@@ -224,6 +231,7 @@ _TYPE_PARSERS: dict[object, Callable[[Any], Any]] = {
     list[float] | None: lambda value: list(map(_to_number, _to_list(value))),
     tuple[str, int] | None: _parse_address,
     tuple[int, float] | None: _parse_round_loss,
+    tuple[float, float, str, bool] | None: _parse_gain,
     dict[str, tuple[bool, str]] | None: _parse_misses,
 }
 _FIELD_PARSERS = {each.name: _TYPE_PARSERS[each.type] for each in fields(SiteStatus)}

@@ -24,6 +24,7 @@ from anabranch.sites.log.events import (
     Cancel,
     Claim,
     Close,
+    Decide,
     Drop,
     Enter,
     Event,
@@ -116,7 +117,7 @@ class Commit(NamedTuple):
     step of the round. `weights` maps each site's ID to its weight in the mean, and `dropped` maps the ID of each
     removed site to the reason for its removal. `arrivals` has the message with which each site began the round.
     `choice` has the strategy's settings for the following rounds as JSON, or is "" if they are fixed. `has_followers`
-    tells that a newcomer was receiving the state or the rounds.
+    tells that a newcomer was receiving the state or the rounds. `splits` is that of the `Job`.
     """
 
     attempt: str
@@ -126,6 +127,7 @@ class Commit(NamedTuple):
     arrivals: dict[str, Arrival] = {}  # noqa: RUF012
     choice: str = ""
     has_followers: bool = False
+    splits: bool | None = None
 
 
 class Transfer(NamedTuple):
@@ -227,6 +229,7 @@ class Job:
         roster: The sites that have heartbeats in the store, members or not, each with the ID of its `Hello`.
         polls: The latest polls, by topic.
         start_sites: Number of sites for which the first round waits.
+        splits: Whether the sites divide each batch, or None while that is left to the first further site.
     """
 
     attempt: str = ""
@@ -259,6 +262,7 @@ class Job:
     choice: str = ""
     polls: dict[str, Poll] = field(default_factory=dict)
     start_sites: int = 1
+    splits: bool | None = None
 
     @classmethod
     def from_log(cls, log: bytes, start: "Job | None" = None) -> "Job":
@@ -336,6 +340,8 @@ class Job:
                 return replace(self, polls=add_answer(self.polls, event, self.participants))
             case Close() if event.topic in self.polls:
                 return replace(self, polls=self.polls | {event.topic: self.polls[event.topic]._replace(is_closed=True)})
+            case Decide(job_id=self.position.job_id) if self.attempt and self.splits is None:
+                return replace(self, splits=event.splits)
             # A newcomer has checked its links to the members of one group, and must check them again for the next.
             case Request(group=self.group) if self._is_newcomer(event.site):
                 link = {"round_trip": event.round_trip, "connections": float(event.connections)}
@@ -435,8 +441,9 @@ class Job:
         accepted = [arrival for arrival, weight in zip(arrivals, weights, strict=True) if weight]
         by_site = dict(zip(self.members, weights, strict=True))
         messages = dict(zip(self.members, arrivals, strict=True))
+        splits = bool(self.splits) if len(self.members) > 1 else self.splits
         last = Commit(
-            self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, bool(self.transfers)
+            self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, bool(self.transfers), splits
         )
         contributions = {get_name(site): last.arrivals[site] for site, weight in by_site.items() if weight}
         origin, number, history = self.position
@@ -449,6 +456,7 @@ class Job:
             position=Position(origin, number + 1, len(self.members) << HASH_BITS | digest),
             members=[] if is_finished else self.members,
             last=last,
+            splits=splits,
             is_finished=is_finished,
             norm=remember_norm(self.get_norm(arrivals[0]), accepted),
             expected=0,

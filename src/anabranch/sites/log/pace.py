@@ -1,103 +1,17 @@
 """The contribution of each site to a job, and the batch sizes with which all would take equally long."""
 
 import statistics
-import time
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from anabranch.sites.definition import SPLIT_BATCHES
+from anabranch.sites.log.gain import describe_gain, read_gain
 from anabranch.sites.log.verdicts import Arrival
 
 _STRETCHES = 7
 _MAX_SITES = 64
-_TIMED_STEPS = 31
-_STEPS_OF_ONE_ROUND = 11  # at most, so that a round with an evaluation does not move the median
 _IMBALANCE = 1.15  # Steps vary by less than this without a cause.
-
-
-class StepClock:
-    """A record of the steps that a site has taken and skipped, and of their times.
-
-    Args:
-        steps: The site's steps so far.
-        read_waits: Function that returns the seconds for which the site has waited for others so far.
-        is_queued: Whether the host only queues a step's work, as for a GPU. Most steps then seem short, and one that
-            waits for the device seems long. So each counts with the mean time of its round, whose start must wait for
-            the device.
-
-    Attributes:
-        timed_steps: The number of steps since the start, or since `forget_times`.
-    """
-
-    def __init__(self, steps: int, read_waits: Callable[[], float], *, is_queued: bool = False) -> None:
-        self._read_waits = read_waits
-        self._is_queued = is_queued
-        self.timed_steps = 0
-        self._first: tuple[int, float] = (steps, 0)
-        self._skipped: float = 0
-        self._marks = dict[object, tuple[int, float]]()
-        self._durations = deque[float](maxlen=_TIMED_STEPS)
-        self._last_seconds = 0.0
-        self._queued_steps = 0  # since the last round
-        self._queued_seconds = 0.0
-        self.restart()
-
-    def restart(self) -> None:
-        """Let the next step begin now."""
-        self._since = time.monotonic() - self._read_waits()
-
-    def _take_seconds(self) -> float:
-        """Return the time since the last restart, without the waits, and restart."""
-        began = self._since
-        self.restart()
-        return round(max(0.0, self._since - began), 6)
-
-    def count_step(self, *, is_skipped: bool, fraction: float = 1) -> float:
-        """Count a step on that `fraction` of a batch, and return the seconds of the last one that was not skipped."""
-        seconds = self._take_seconds()
-        if is_skipped:
-            self._skipped += 1
-            return self._last_seconds
-        self._skipped += 1 - fraction
-        self.timed_steps += 1
-        is_first = not self._last_seconds
-        self._last_seconds = seconds
-        if self._is_queued and not is_first:  # The first step loads and compiles the kernels.
-            self._queued_steps += 1
-            self._queued_seconds += seconds
-        else:
-            self._durations.append(seconds)
-        return seconds
-
-    def forget_times(self) -> None:
-        """Note that the following steps have another size."""
-        self.timed_steps = 0
-        self._durations.clear()
-        self._queued_steps = 0
-        self._queued_seconds = 0.0
-
-    def forget_fragments(self) -> None:
-        """Count the steps of all fragments from the oldest of their last rounds, since others now replace them."""
-        self._first = min(self._marks.values(), default=self._first)
-        self._marks = {}
-
-    def end_round(self, fragment: object, steps: int) -> tuple[float, float]:
-        """Return the share of the steps since the last round of `fragment` that was taken, and the time of a step."""
-        earlier_steps, earlier_skipped = self._marks.get(fragment, self._first)
-        self._marks[fragment] = (steps, self._skipped)
-        share = 1 - (self._skipped - earlier_skipped) / max(1, steps - earlier_steps)
-        if self._is_queued:
-            self._count_queued()
-        return share, statistics.median_low(self._durations or [0.0])
-
-    def _count_queued(self) -> None:
-        self._queued_seconds += self._take_seconds()
-        if self._queued_steps:
-            mean = round(self._queued_seconds / self._queued_steps, 6)
-            self._durations.extend([mean] * min(self._queued_steps, _STEPS_OF_ONE_ROUND))
-        self._queued_steps = 0
-        self._queued_seconds = 0.0
 
 
 class Effort(NamedTuple):
@@ -146,27 +60,38 @@ def suggest_batches(efforts: Mapping[str, Effort]) -> dict[str, int]:
     return {} if all(batch == efforts[name].batch for name, batch in batches.items()) else batches
 
 
-def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str, *, is_split: bool = False) -> str:
-    """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none.
-
-    If the batch size of a site is not known, they count batches instead. A job that `is_split` balances itself.
-    """
+def read_efforts(membership: Sequence[Mapping[str, Any]]) -> dict[str, Effort]:
+    """Return the work of each site in all rounds of a `membership` log."""
     efforts = dict[str, Effort]()
     for entry in membership:
         work = {name: entry["work"][name] for name in entry["contributors"]} if "work" in entry else {}
         arrivals = {name: Arrival(0, 0, 1, share=x[0], batch=x[1], step_seconds=x[2]) for name, x in work.items()}
         efforts = add_round(efforts, arrivals)
+    return efforts
+
+
+def describe_shares(shares: Mapping[str, float], unit: str) -> str:
+    """Return a sentence on the sites' `shares` of the `unit`, such as "tokens", by their names."""
+    listed = ", ".join(f"{share:.0%} at {name}" for name, share in sorted(shares.items()))
+    return f"Shares of the {unit}: {listed}."
+
+
+def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
+    """Return sentences on each site's share of the `unit`, such as "tokens", in a `membership` log, or "" for none.
+
+    If the batch size of a site is not known, they count batches instead. They end with what the sites have gained.
+    """
+    efforts = read_efforts(membership)
     if len(shares := compute_shares(efforts)) < 2:
         return ""
-    has_batches = is_split or all(effort.batch for effort in efforts.values())
+    if any(SPLIT_BATCHES in entry for entry in membership):
+        return f"{describe_shares(shares, unit)} {describe_gain(read_gain(membership))}".rstrip()
+    has_batches = all(effort.batch for effort in efforts.values())
     if not has_batches:
         unit = "batches"
-    listed = ", ".join(f"{share:.0%} at {name}" for name, share in sorted(shares.items()))
-    sentences = [f"Shares of the {unit}: {listed}.", "" if is_split else describe_batches(suggest_batches(efforts))]
+    sentences = [describe_shares(shares, unit), describe_batches(suggest_batches(efforts))]
     if gain := measure_gain(membership, has_batches=has_batches):
         verdict = "That is an upper bound: the loss gains less from a larger batch, and in a short run perhaps nothing"
-        if is_split:
-            verdict = "That is an upper bound, since a site that takes the whole batch computes more efficiently"
         if gain <= 1:
             verdict = "That site alone would probably finish sooner"
         sentences.append(

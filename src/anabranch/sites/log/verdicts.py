@@ -36,6 +36,10 @@ class Arrival(NamedTuple):
     Both are 0 if that round was not typical. The coordinator answers the site in `round_trip` seconds.
 
     `task` counts the parts of a job that train other weights each, such as the layers of a DBN.
+
+    In a job that splits its batches, `step_seconds` is the median of `timed_steps`, and the fixed part of a step costs
+    as much as `fixed_examples`. The site's previous round has taken `work_seconds` from its training, apart from waits.
+    All three are 0 if they are not known.
     """
 
     step: int
@@ -52,6 +56,9 @@ class Arrival(NamedTuple):
     round_trip: float = 0.0
     total: float = 0.0
     task: float = 0.0
+    timed_steps: float = 0.0
+    fixed_examples: float = 0.0
+    work_seconds: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:

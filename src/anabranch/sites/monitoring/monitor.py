@@ -13,16 +13,18 @@ from functools import lru_cache
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.sites.definition import JobDefinition, Scalar, parse_choice
+from anabranch.sites.definition import EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES, JobDefinition, Scalar, parse_choice
+from anabranch.sites.log.gain import Gain, describe_gain
 from anabranch.sites.log.heartbeats import Heartbeat
 from anabranch.sites.log.job import Job, get_name, list_processes
 from anabranch.sites.log.pace import compute_shares, suggest_batches
 from anabranch.utils.formatting import (
+    escape_unprintable,
     format_bit_rate,
     format_count,
-    format_duration,
     format_name_list,
     format_throughput,
+    format_time_span,
 )
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
@@ -58,6 +60,7 @@ class JobMonitor:
         self._known_drops = set[tuple[str, int]]()
         self._losses = dict[int, dict[str, float]]()
         self._stride = 1
+        self._gain: dict[str, Any] | None = None
         self._committed_at: float | None = None
         self._pace = deque[tuple[float, int]](maxlen=_PACE_SAMPLES)  # the time and the step of some recent rounds
 
@@ -109,9 +112,10 @@ class JobMonitor:
             "checkpoint_age": _find_least(rows, "checkpoint_age"),
             "backup_age": _find_least(rows, "backup_age"),
             "members": len(members),
-            "options": (options := _read_options(definition, job.last.choice if job.last else "")),
+            "options": _read_options(definition, job.last.choice if job.last else "", splits=bool(job.splits)),
             "sites": rows,
-            "balanced_batches": {} if options.get("split_batches") else suggest_batches(present),
+            "balanced_batches": {} if job.splits else suggest_batches(present),
+            "gain": self._describe_gain(job, heartbeats),
             "losses": [
                 {"round": number, "loss": statistics.fmean(losses.values())}
                 for number, losses in sorted(self._losses.items())
@@ -136,6 +140,7 @@ class JobMonitor:
         if job.position.job_id != earlier.position.job_id:
             self._losses = {}
             self._stride = 1
+            self._gain = None
         if job.position.round < earlier.position.round:
             self._losses = {number: losses for number, losses in self._losses.items() if number <= job.position.round}
         # A drop counts only once, because a site that has returned has no row for a moment while it is admitted.
@@ -164,6 +169,14 @@ class JobMonitor:
         step_seconds = (pace[-1][0] - pace[0][0]) / (pace[-1][1] - pace[0][1])
         return None if step < 0 else round(max(0, total_steps - step) * step_seconds, 1)
 
+    def _describe_gain(self, job: Job, heartbeats: Mapping[str, Heartbeat]) -> dict[str, Any] | None:
+        """Return the gain as the oldest site that has measured one has last reported it, or None."""
+        reports = (heartbeats.get(f"{site}#0", Heartbeat()).status.gain for site in job.participants)
+        if (report := next(filter(None, reports), None)) and None not in map(_to_number, report[:2]):
+            gain = Gain(*report)
+            self._gain = gain._asdict() | {"speed_up": _to_number(gain.speed_up)}
+        return self._gain
+
     def _note_loss(self, site: str, entry: tuple[int, float] | None) -> None:
         """Record the `entry` (round, loss) from the heartbeat of `site`. A long job keeps only every Nth round."""
         if entry is None:
@@ -182,13 +195,15 @@ class JobMonitor:
 
 
 @lru_cache(maxsize=1)
-def _read_options(definition: str | None, choice: str) -> dict[str, Scalar]:
+def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[str, Scalar]:
     try:
         options = JobDefinition.parse(definition or "").options
         options = {**options, **parse_choice(choice)}
     except UsageError:
         return {}
-    return {to_standard_name(name): to_standard_value(name, value) for name, value in options.items()}
+    shown = {name: value for name, value in options.items() if name not in (EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES)}
+    shown |= {SPLIT_BATCHES: True} if splits else {}
+    return {to_standard_name(name): to_standard_value(name, value) for name, value in shown.items()}
 
 
 def _find_least(rows: list[dict[str, Any]], key: str) -> float | None:
@@ -296,10 +311,13 @@ def format_title(status: Status) -> str:
 
 
 def format_times(status: Status) -> str:
-    """Return sentences on the time that a job has left, the ages of what it has saved, and any overload."""
-    sentences = [f"About {_format_seconds(status['seconds_left'])} left."] if status.get("seconds_left") else []
+    """Return sentences on the time that a job has left, its gain, the ages of what it has saved, and any overload."""
+    sentences = [f"About {format_time_span(status['seconds_left'])} left."] if status.get("seconds_left") else []
+    if gain := status.get("gain"):
+        figures = Gain(*(gain[name] for name in Gain._fields))
+        sentences.append(escape_unprintable(describe_gain(figures, is_running=status["state"] == "running")))
     ages = {name: status.get(f"{name}_age") for name in ("round", "checkpoint", "backup")}
-    if known := [f"{name} {_format_seconds(age)} ago" for name, age in ages.items() if age is not None]:
+    if known := [f"{name} {format_time_span(age)} ago" for name, age in ages.items() if age is not None]:
         sentences.append(f"Last {', '.join(known)}.")
     return " ".join([*sentences, OVERLOADED] if is_overloaded(status) else sentences)
 
@@ -307,12 +325,6 @@ def format_times(status: Status) -> str:
 def is_overloaded(status: Status) -> bool:
     """Return whether the relay has slowed the heartbeats down."""
     return bool(status.get("relay", {}).get("slowdown", 1) > 1)
-
-
-def _format_seconds(seconds: float) -> str:
-    if seconds < 100:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 10_000 else format_duration(seconds)
 
 
 def tabulate_sites(status: Status) -> list[list[str]]:

@@ -5,6 +5,7 @@ from collections import deque
 from typing import NamedTuple
 
 from anabranch.comm.long_link import LinkMeter
+from anabranch.sites.log.gain import Gain
 from anabranch.sites.transport.client import JobClient
 
 _PUBLISH_SECONDS = 1.0
@@ -76,6 +77,10 @@ class ProgressMeter:
                 tokens_per_second=(totals.tokens - window[0].tokens) / seconds or None,
                 speed_expires=now + max(_WINDOW_SECONDS, 3 * (now - window[-2].time)),
             )
+
+    def report_gain(self, gain: Gain) -> None:
+        """Publish what the sites have gained by dividing their batches."""
+        self._client.update_status(gain=(round(gain.seconds, 1), round(gain.saved, 2), gain.fastest, gain.is_bound))
 
     def end_round(self, number: int) -> None:
         """Publish the mean loss in the round with that `number`, and the rate at which it has used the link."""

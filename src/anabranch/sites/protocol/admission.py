@@ -19,7 +19,7 @@ from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Drop, Enter, LinkEvent, Request, Resume
+from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Decide, Drop, Enter, LinkEvent, Request, Resume
 from anabranch.sites.log.job import Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Verdict, Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import compare_histories, get_last_rollback, merge_histories
@@ -71,7 +71,7 @@ class Admission:
         self._connections = read_connections() or 0
         self._position = position
         self._origin = Origin()
-        self._comparison = (("", False), "")  # the last definition that was compared, and how it differs
+        self._comparison: tuple[object, str] = (None, "")  # the last definition that was compared, and how it differs
         self._has_contributed = False
         self._trained_lineage = ""  # that of the job in which the site has trained its present state
         self._held: Job | None = None  # the job whose state the site holds as a member
@@ -341,7 +341,10 @@ class Admission:
             is_fixed=settings.is_fixed,
             lineage=f"{self._site} {position.round}",
             start_sites=settings.start_sites,
+            splits=settings.definition.splits,
         )
+        if claimed.splits is None and self._is_in(job):  # The site's checkpoint is older than the decision.
+            claimed = replace(claimed, splits=job.splits)
         if job.has_progress and not self._is_in(job):
             self.warn(
                 "replaced",
@@ -401,6 +404,9 @@ class Admission:
             return self._claim(job)
         if obstacle := self._back_off(job):
             return "outside", obstacle
+        if job.splits is None and (splits := self._settings.definition.splits) is not None:
+            self._client.post(Decide(job_id=job.position.job_id, splits=splits))
+            return "pending", ""
         size = self._settings.site_size
         if is_current:
             entry = Enter(attempt=job.attempt, site=self._site, limit=self._settings.max_members)
@@ -456,11 +462,12 @@ class Admission:
 
     def _compare_definition(self, job: Job) -> str | None:
         """Return how this site differs from the definition of `job`, "" if it does not, or None until that is read."""
-        occasion = (job.definition, bool(job.members))
+        occasion = (job.definition, bool(job.members), job.splits)
         if self._comparison[0] != occasion:
             if (text := self._client.get_definition(job.definition)) is None:
                 return None
-            self._comparison = (occasion, self._settings.describe_difference(text, is_running=bool(job.members)))
+            difference = self._settings.describe_difference(text, is_running=bool(job.members), splits=job.splits)
+            self._comparison = (occasion, difference)
         return self._comparison[1]
 
     def _refuse(self, job: Job, problem: str) -> tuple[Place, str]:

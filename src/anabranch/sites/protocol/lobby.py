@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.definition import JobDefinition, make_definition_error
+from anabranch.sites.log.events import Decide
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import Job, Origin, Position, get_name, make_site_id, make_token
 from anabranch.sites.log.origins import Weights
@@ -28,12 +29,16 @@ _A_MOMENT = "the job's definition"
 
 
 class DefinedJob(NamedTuple):
-    """An unfinished job, as its coordinator knows it. `is_running` tells whether any of its members is alive."""
+    """An unfinished job, as its coordinator knows it. `is_running` tells whether any of its members is alive.
+
+    `splits` is that of the `Job`.
+    """
 
     definition: JobDefinition
     position: Position
     is_running: bool
     rollbacks: str = ""
+    splits: bool | None = None
 
     def has_later_plan(self, position: Position | None, rollbacks: str) -> bool:
         """Return whether the job has gone back or changed its plan since a site's state."""
@@ -105,6 +110,21 @@ class Lobby:
 
         return self._wait(find_obstacle)
 
+    def decide(self, defined: DefinedJob, *, splits: bool) -> bool:
+        """Propose whether the `defined` job `splits` its batches, and return the decision, which may be another's."""
+        client = self._client
+        began = client.system.now()
+        job_id = defined.position.job_id
+        while True:
+            client.refresh()
+            job = client.wait(client.job)
+            if job and job.attempt and job.position.job_id != job_id:
+                return splits  # `Admission` compares the site with the job that has replaced it.
+            if job and job.splits is not None:
+                return job.splits
+            client.post(Decide(job_id=job_id, splits=splits))
+            check_wait(client, client.system.now() - began, self._limit, describe_coordinator(client))
+
     def hand_over(self) -> None:
         """Keep the turn until the site's own processes have connected, and then disconnect."""
         client = self._client
@@ -140,7 +160,8 @@ class Lobby:
                 elif not (is_running or job.has_progress):
                     return None
                 elif text := client.get_definition(job.definition):
-                    return DefinedJob(JobDefinition.parse(text), job.position, is_running, job.origin.rollbacks)
+                    definition = JobDefinition.parse(text)
+                    return DefinedJob(definition, job.position, is_running, job.origin.rollbacks, job.splits)
                 elif client.clock - unread_since > GRACE_TIMEOUTS * client.timeout:
                     raise make_definition_error("the coordinator does not have it")
             seconds = client.system.now() - began

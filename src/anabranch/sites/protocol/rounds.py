@@ -7,6 +7,7 @@ stands still while they cannot be observed.
 """
 
 import threading
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -82,6 +83,8 @@ class RoundProtocol:
         self.activity = ActivityWatch(self.client)
         self._eviction = EvictionPolicy(settings, self._peers, self.watcher)
         self._failed_attempt = ""  # the last whose failure was logged
+        self._client_seconds = 0.0  # the processor time of the client's thread
+        self._round_client_seconds = 0.0  # the part of that within rounds
         self.client.on_poll = self._poll
         self.client.update_status(has_deadline=settings.deadline is not None)
 
@@ -94,6 +97,11 @@ class RoundProtocol:
     def address(self) -> str:
         """The IP address at which the other sites reach this process."""
         return self._peers.host
+
+    @property
+    def background_seconds(self) -> float:
+        """The processor time that the rounds have taken outside the training thread."""
+        return self._system.thread_seconds + self._round_client_seconds
 
     def close(self) -> None:
         """Leave the job, and close all connections to the other sites."""
@@ -151,7 +159,13 @@ class RoundProtocol:
         success. If the other sites have removed this one, rejoin and return their training state as `Received`, or
         return None if this site is already ending its training.
         """
-        proposal = self.exchanger.add_times(proposal)
+        began = self._client_seconds
+        try:
+            return self._run_round(self.exchanger.add_times(proposal))
+        finally:
+            self._round_client_seconds += self._client_seconds - began
+
+    def _run_round(self, proposal: Proposal) -> Committed | Received | None:
         is_ending = proposal.arrival.phase != REGULAR
         attempt = None
         exchange = None
@@ -204,6 +218,7 @@ class RoundProtocol:
         raise AssertionError
 
     def _poll(self, elapsed: float) -> None:
+        self._client_seconds = time.thread_time()
         self._peers.poll(elapsed)
         self.admission.defend()
         self.transfer.poll()

@@ -1,10 +1,12 @@
-"""A site's part of each batch, in a job that splits its batches."""
+"""A site's or a worker's part of each batch, in a job that splits its batches."""
 
 from torch import Tensor
 
 
 class BatchShare:
-    """The positions in each batch that a site trains on. `JobSteps` moves them, and the site's `Shard` reads them.
+    """The positions in each batch that a site trains on. Its `Shard` reads them.
+
+    `JobSteps` moves them, or the `LoadBalancer` if the workers or sites are fixed.
 
     Args:
         batch: The examples in a step of the whole job.
@@ -30,10 +32,14 @@ class BatchShare:
         """Return the number of microbatches over which the site accumulates its present part."""
         return max(1, -(-len(self.positions) // self.microbatch))
 
+    def locate(self, examples: int) -> range:
+        """Return the site's positions in a batch of that many `examples`, which may be fewer than the full size."""
+        return range(examples * self.positions.start // self.batch, examples * self.positions.stop // self.batch)
+
     def select(self, index: Tensor) -> Tensor:
-        """Return the site's part of a batch's `index`, which may be shorter than the full size.
+        """Return the site's part of a batch's `index`.
 
         A batch cannot be empty, so a site without a part gets one example. It usually skips that step.
         """
-        start, stop = (len(index) * end // self.batch for end in (self.positions.start, self.positions.stop))
-        return index[start : max(stop, start + 1)]
+        part = self.locate(len(index))
+        return index[part.start : max(part.stop, part.start + 1)]

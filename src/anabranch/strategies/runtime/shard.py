@@ -28,6 +28,7 @@ Draws = Literal["same", "own", "shard"]
 """The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
 
 SERVER_RANK = -1  # the worker rank of a parameter server, which has no examples
+_AHEAD = 64  # batches whose parts are selected at once, and again if the share moves
 
 
 def _is_stream(rows: Rows) -> bool:
@@ -105,7 +106,7 @@ class Shard:
             them.
         step_offset: The steps by which the position in the data is ahead of the task's step, since the batch size has
             changed.
-        share: The part of each batch that is read, if this rank is a site of a job that splits its batches.
+        share: The part of each batch that is read, if the sites or the workers split their batches.
     """
 
     source: Rows
@@ -154,6 +155,12 @@ class Shard:
     ) -> "Shard":
         """Partition `source` among all ranks of `comm`, and return this rank's shard."""
         return cls.with_servers(source, comm, 0, batch_size, seed, dtype)
+
+    @classmethod
+    def whole_for_each(cls, source: Rows, batch_size: int, seed: int, dtype: torch.dtype) -> "Shard":
+        """Return the shard of a lone worker, for each of several that take a `share` of its batches."""
+        members = _assign_examples(source, len(source), 0, 1, seed)
+        return cls(source, members, len(source), 0, 1, batch_size, seed, dtype, ordered=_is_stream(source))
 
     @classmethod
     def from_local_data(
@@ -210,6 +217,11 @@ class Shard:
         each = sharding.steps_per_epoch(self.total, self.size, self.batch_size)
         return each * self.size if self.rank == SERVER_RANK else each
 
+    def count_examples(self, number: int) -> int:
+        """Return the size of the batch with that `number` in an epoch, before any `share` is taken of it."""
+        size, larger = divmod(len(self), self.steps)
+        return size + (number < larger)
+
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Yield the batches of `epoch`, from batch number `start` onwards.
 
@@ -239,13 +251,13 @@ class Shard:
         """Yield this site's part of each batch. Reading ahead begins again whenever that part has moved."""
         done = 0
         while done < len(indices):
-            positions = share.positions
-            for batch in self.read_batches(source, [share.select(index) for index in indices[done:]]):
+            positions, first = share.positions, done
+            for batch in self.read_batches(source, [share.select(index) for index in indices[done : done + _AHEAD]]):
                 yield batch
                 done += 1
                 if share.positions != positions:
                     break
-            else:
+            if done == first:  # The source has ended early.
                 return
 
     def read_batches(self, source: Rows, indices: Sequence[Tensor]) -> Iterator[Batch]:

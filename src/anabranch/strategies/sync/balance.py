@@ -6,9 +6,12 @@ A step uses the same examples as without balancing. They are concatenated, and s
     rank 2 is slow     | 0 1 2 3 4 | 5 6 7 8 9 | a b |
 
 Gradients are weighted by their number of examples, so the update is unchanged up to rounding.
+
+If the workers split their batches, all draw the batches of one worker, and the balancer only moves their shares. Local
+steps then get the factor on the learning rate of `rate_factor.py`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -18,36 +21,85 @@ from anabranch.comm.base import Communicator
 from anabranch.data import sharding
 from anabranch.data.wrapped_rows import get_epoch_rows, has_computed_order
 from anabranch.errors import UsageError, flag
+from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.strategies.runtime.shard import StepMap
 from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.sync.checksums import compute_norm
+from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.types import Batch
+from anabranch.utils.shares import LEAST_GAIN, count_pieces, divide_by_speeds
+
+_FIRST_COMPARISONS = (4, 8, 16)
+_COMPARISON_STEPS = 32
 
 
 class LoadBalancer:
     """A load balancer that sizes each rank's minibatches in proportion to its measured speed.
 
-    Speeds are compared after 1, 2, 4, 8 … steps of an epoch.
+    Speeds are compared after 1, 2, 4, 8 … steps of an epoch. With split batches, they are compared after 4, 8 and 16
+    steps of the task, and then after every 32.
 
     Args:
         task: This rank's task. The fraction of each rank is saved in its checkpoints.
-        comm: Communicator of the workers.
+        comm: Communicator of the workers. A site passes its own, and calls `connect` once it has the other sites.
+
+    Attributes:
+        rate_factor: The factor on the learning rate of local steps on split batches, and otherwise None.
     """
 
     def __init__(self, task: Task, comm: Communicator) -> None:
-        if task.shard.ordered:
+        self._share: BatchShare | None = task.shard.share
+        if task.shard.ordered and not self._share:
             raise UsageError(
                 f"{flag('balance')} needs random access to the data, but the dataset is a stream. Remove "
                 f"{flag('balance')}."
             )
         self._task, self._comm = task, comm
-        self._fractions = torch.full((comm.size,), 1 / comm.size, dtype=torch.float64)
+        size = task.sites.workers if task.sites else comm.size
+        self._fractions = torch.full((size,), 1 / size, dtype=torch.float64)
         task.keep("parts", self._fractions, scope="replicated")
         self._round = torch.zeros(2, dtype=torch.float64)  # local and global examples since the last `weight` call
         task.keep("round", self._round)
         self._seconds, self._examples = 0.0, 0
         self._step_examples = 0  # examples in the current step, over all ranks
+        self.rate_factor: float | None = None
+        if self._share:
+            self._factor = RateFactor()
+            self._timing = torch.zeros(2, dtype=torch.float64)  # seconds and examples, as comparisons span epochs
+            task.keep("rate factor of workers", self._factor.state, scope="replicated")
+            task.keep("timing", self._timing)
+            self._move_share(self._share)
 
-    def batches(self) -> Iterator[Batch]:
-        """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed."""
+    @classmethod
+    def create(cls, task: Task, comm: Communicator, *, is_requested: bool) -> "LoadBalancer | None":
+        """Return a balancer if one `is_requested` for several workers, or if fixed workers or sites split batches."""
+        is_fixed = task.sites.membership.settings.is_fixed if task.sites else comm.size > 1
+        is_split = is_fixed and getattr(task.shard, "share", None)  # A user's own loop has no real shard.
+        return cls(task, comm) if is_split or (is_requested and comm.size > 1) else None
+
+    def connect(self, comm: Communicator) -> None:
+        """Divide the batches among the ranks of `comm` from now on."""
+        self._comm = comm
+        if self._share:
+            self._move_share(self._share)
+
+    def batches(self, own: Iterator[Batch] | None = None) -> Iterator[Batch]:
+        """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed.
+
+        With split batches, those are the task's `own`.
+        """
+        return self._iter_shares(own, self._share) if self._share and own else self._iter_joint_batches()
+
+    def _iter_shares(self, batches: Iterator[Batch], share: BatchShare) -> Iterator[Batch]:
+        task = self._task
+        for batch in batches:
+            self._step_examples = task.shard.count_examples(StepMap.for_shard(task.shard).locate(task.steps)[1])
+            yield batch
+            # A checkpoint after this step must have the shares of the next.
+            if task.steps in _FIRST_COMPARISONS or task.steps % _COMPARISON_STEPS == 0:
+                self._compare_shares(share)
+
+    def _iter_joint_batches(self) -> Iterator[Batch]:
         task, shard = self._task, self._task.shard
         source = get_epoch_rows(task.epoch, shard.whole or shard.source)
         rows = sharding.iter_joint_batches(
@@ -68,9 +120,28 @@ class LoadBalancer:
         """Time the computation of `batch` inside the context, to measure this rank's speed."""
         began = self._comm.clock()
         yield
-        self._seconds += self._comm.clock() - began
-        self._examples += len(batch)
-        self._round += torch.tensor([len(batch), self._step_examples])
+        examples = len(batch)
+        if self._share:
+            if (weights := self._task.objective.weights).is_cuda:  # The host has only queued the work.
+                torch.cuda.current_stream(weights.device).synchronize()
+            self._timing += self._timing.new_tensor([self._comm.clock() - began, examples])
+            examples = len(self._share.locate(self._step_examples))  # A rank without a part repeats another's example.
+        else:
+            self._seconds += self._comm.clock() - began
+            self._examples += examples
+        self._round += torch.tensor([examples, self._step_examples])
+
+    def average(self, update: Tensor, take_mean: Callable[[Tensor], None]) -> None:
+        """Replace this rank's `update` [P] by the mean of all, in which each counts by its examples. Collective."""
+        weight = self.weight()
+        if not self._share:
+            take_mean(update.mul_(weight))
+            return
+        squares = torch.tensor([weight * compute_norm(update) ** 2], dtype=torch.float64)
+        self._comm.allreduce(squares, "mean")
+        take_mean(update.mul_(weight))
+        self._factor.add_round(float(squares), compute_norm(update) ** 2)
+        self.rate_factor = self._factor.compute(self._share.fraction)
 
     def weight(self) -> float:
         """Return the coefficient of this rank's update in an average that is weighted by example count.
@@ -87,25 +158,50 @@ class LoadBalancer:
         """Return this rank's share of `rows`, the example indices of a global batch."""
         return torch.split(rows, split_proportionally(self._fractions.tolist(), len(rows)))[self._comm.rank]
 
-    def _rebalance(self) -> None:
-        """Resize each rank's share of a batch in proportion to its speed since the previous call."""
-        speed = torch.tensor([self._examples / self._seconds if self._seconds > 0 else 0.0], dtype=torch.float64)
+    def _gather_speeds(self, seconds: float, examples: float) -> Tensor | None:
+        """Return each rank's fraction of the total speed, or None on a backend without a clock. Collective."""
+        speed = torch.tensor([examples / seconds if seconds > 0 else 0.0], dtype=torch.float64)
         speeds = torch.empty(self._comm.size, dtype=torch.float64)
         self._comm.allgather(speed, speeds)
+        return speeds / speeds.sum() if bool((speeds > 0).all()) else None
+
+    def _rebalance(self) -> None:
+        """Resize each rank's share of a batch in proportion to its speed since the previous call."""
+        speeds = self._gather_speeds(self._seconds, self._examples)
         self._seconds, self._examples = 0.0, 0
-        if bool((speeds > 0).all()):  # a backend without a clock reports no speeds
-            self._fractions.copy_(speeds / speeds.sum())
+        if speeds is not None:
+            self._fractions.copy_(speeds)
+
+    def _compare_shares(self, share: BatchShare) -> None:
+        """Move the shares of split batches, if that would clearly shorten the longest step. Collective."""
+        seconds, examples = self._timing.tolist()
+        self._timing.zero_()
+        if sites := self._task.sites:  # The processes of a site must agree.
+            [seconds] = sites.membership.processes.sum(seconds)
+            seconds /= sites.membership.processes.size
+        if (speeds := self._gather_speeds(seconds, examples)) is None:
+            return
+        present, proposed = (torch.tensor(self._count(share, each)) / speeds for each in (self._fractions, speeds))
+        if present.max() > LEAST_GAIN * proposed.max():
+            self._fractions.copy_(speeds)
+            self._move_share(share)
+
+    def _count(self, share: BatchShare, fractions: Tensor) -> list[int]:
+        pieces = count_pieces(share.batch, len(fractions), share.least)
+        if pieces < len(fractions):
+            raise UsageError(
+                f"A batch of {share.batch:,} is too small for {len(fractions):,} parts of at least {share.least:,}. "
+                f"Use a {flag('batch_size')} of {len(fractions) * share.least:,} or more, or fewer workers or sites."
+            )
+        return divide_by_speeds(share.batch, fractions.tolist(), pieces)
+
+    def _move_share(self, share: BatchShare) -> None:
+        counts = self._count(share, self._fractions)
+        start = sum(counts[: self._comm.rank])
+        share.positions = range(start, start + counts[self._comm.rank])
+        self.rate_factor = self._factor.compute(share.fraction)
 
 
 def split_proportionally(parts: Sequence[float], examples: int) -> list[int]:
-    """Divide a number of `examples` into integer counts of at least 1, proportional to the fractions `parts`.
-
-    The remainder goes to the largest fractions.
-    """
-    counts = [max(1, int(part * examples)) for part in parts]
-    while sum(counts) > examples:
-        counts[counts.index(max(counts))] -= 1
-    fastest = sorted(range(len(parts)), key=lambda rank: -parts[rank])
-    for rank in fastest[: examples - sum(counts)]:
-        counts[rank] += 1
-    return counts
+    """Divide a number of `examples` into integer counts of at least 1, proportional to the fractions `parts`."""
+    return divide_by_speeds(examples, parts)

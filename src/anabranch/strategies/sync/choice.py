@@ -10,6 +10,10 @@ The constants of x are fitted to small transformers in runs of 160 to 1,200 step
 with AdamW on two. They rank settings, and promise no speed-up: a batch that is already large gains less.
 `benchmarks/sites/auto_rule.py` compares the result with settings found by hand.
 
+If the sites split each batch, their steps are up to M times as short, and they need 1 + (M - 1) x times as many for the
+same loss. That x has constants of its own, fitted to runs of 300 steps on two, four and eight sites with Muon and
+AdamW. Two sites waste next to nothing up to a period of four steps, and more sites only up to a shorter one.
+
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
 that horizon grows with both the number of rounds and the period, up to the published one. The rate meanwhile falls from
@@ -52,6 +56,11 @@ _BATCH_ODDS = 0.05
 WASTE_OF_BATCH = _BATCH_ODDS / (1 + _BATCH_ODDS)
 """The part of x that data parallelism has too, since a larger batch learns less from each example."""
 _ADAM_BATCH_WASTE = 0.25  # In a short run, Adam gains less from a larger batch than Muon, also with allreduce.
+_SPLIT_FITTED_STEPS = 300
+_SPLIT_LEAST_WASTE = 0.02
+_SPLIT_WASTE_PER_STEP = 0.01  # of the period, beyond the free steps
+_SPLIT_FREE_STEPS = 8  # over the number of sites
+_SPLIT_SIGN_WASTE = {"muon": 0.06}  # of one bit per value, beside the longer period that its residual amounts to
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
 _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
@@ -99,6 +108,7 @@ class Conditions(NamedTuple):
         is_on_cpu: Whether the steps run on the processors that also compress and send.
         all_processes: Number of processes of all sites, each of which the coordinator serves in every round.
         is_split: Whether the sites divide one batch. A factor on the inner rate then replaces the outer settings.
+        work_scale: The measured processor time of a round, over the one that is assumed for a typical machine.
     """
 
     weights: int
@@ -112,6 +122,7 @@ class Conditions(NamedTuple):
     is_on_cpu: bool = False
     all_processes: int = 0
     is_split: bool = False
+    work_scale: float = 1.0
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -191,7 +202,8 @@ def predict_work(conditions: Conditions, choice: Choice) -> float:
     per_value = _SECONDS_PER_VALUE
     if conditions.is_on_cpu:
         per_value += _CODEC_SECONDS_PER_VALUE + _SECONDS_PER_BYTE * _count_bytes_per_value(choice.compress)
-    return _SECONDS_PER_ROUND + per_value * conditions.weights / choice.fragments / conditions.processes
+    assumed = _SECONDS_PER_ROUND + per_value * conditions.weights / choice.fragments / conditions.processes
+    return conditions.work_scale * assumed
 
 
 def predict_step_seconds(conditions: Conditions, choice: Choice) -> float:
@@ -211,12 +223,28 @@ def predict_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
     period = choice.every
     waste = _predict_delay_waste(conditions, choice)
-    if _count_bytes_per_value(choice.compress) < 0.5:
+    is_coarse = _count_bytes_per_value(choice.compress) < 0.5
+    if is_coarse:
         # Much of an update waits in the residual for a round, and a run of few rounds never makes up for that.
         period = 2 * period + (0 if conditions.sites == 2 else 2)
         waste += 0.01 + 7 * min(1, max(0, choice.every - _FADING_STEPS) / (conditions.steps or _ASSUMED_STEPS))
+    if conditions.is_split:
+        waste -= _predict_delay_waste(
+            conditions, choice._replace(delay=min(choice.delay, 1))
+        )  # The fit had a delay of 1.
+        waste += _SPLIT_SIGN_WASTE.get(conditions.optimizer, 0.0) if is_coarse else 0.0
+        return waste + _predict_split_waste(conditions, period)
     odds = _BATCH_ODDS + 0.05 * math.pow(period * _compute_shortness(conditions), 0.9)
     return waste + odds / (1 + odds)
+
+
+def _predict_split_waste(conditions: Conditions, period: int) -> float:
+    """Return the part of the waste of split batches that is due to the `period`."""
+    steps = min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
+    scaled = period * math.sqrt(_SPLIT_FITTED_STEPS / steps)
+    # Among the periods that are free, the shortest is still the safest.
+    costly = max(scaled / 10, scaled - _SPLIT_FREE_STEPS / max(2, conditions.sites))
+    return _SPLIT_LEAST_WASTE + _SPLIT_WASTE_PER_STEP * costly
 
 
 def _predict_delay_waste(conditions: Conditions, choice: Choice) -> float:
@@ -241,7 +269,8 @@ def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None
     """
     worth = worth or conditions.sites
     waste = predict_waste(conditions, choice)
-    if conditions.optimizer in _PLAIN_ADAMS:  # A plan leaves this out, since it has a law for the size of the batch.
+    # A plan leaves this out, since it has a law for the size of the batch.
+    if conditions.optimizer in _PLAIN_ADAMS and not conditions.is_split:
         waste += _ADAM_BATCH_WASTE * math.sqrt(_compute_shortness(conditions))
     fewer_steps = worth / (1 + (worth - 1) * waste)
     return fewer_steps * conditions.step_seconds / predict_step_seconds(conditions, choice)

@@ -51,6 +51,7 @@ from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
 from anabranch.strategies.sync.last_bits import Correction, apply_corrections, find_corrections
 from anabranch.strategies.sync.rate_factor import RateFactor
+from anabranch.strategies.sync.round_work import RoundWork
 from anabranch.strategies.sync.site_mean import SiteMean
 from anabranch.strategies.sync.site_statistics import SiteStatistics
 from anabranch.utils.torch_compat import to_local
@@ -177,6 +178,7 @@ class ElasticGroup:
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
         share = getattr(task.shard, "share", None)  # A user's own loop has no real shard.
         self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
+        self._work = RoundWork(lambda: self.membership.protocol.background_seconds)
         self._factor = RateFactor()
         if share:
             task.keep("rate factor", self._factor.state, scope="replicated")
@@ -237,6 +239,12 @@ class ElasticGroup:
         self._trains_in_training_mode = self._module.training
         if self.fixed:  # Each step is a round.
             self._position[..., 1] = self._task.steps
+
+    @contextmanager
+    def synchronizing(self) -> Iterator[None]:
+        """Wrap the call with which the strategy ends a step."""
+        with self.interruption.synchronizing(), self._work.counting():
+            yield
 
     def catch_up(self) -> None:
         """If the site follows the job after a transfer, wait for the next round to apply, or enter. Collective.
@@ -340,6 +348,7 @@ class ElasticGroup:
         """
         processes = self.membership.processes
         steps = self.interruption.begin_round(x)
+        self._finish_queued_work()
         sample, mean_square = self._sample_common()
         position, expected = self._expected_sample
         has_changed = position == self.membership.position and expected != sample
@@ -351,7 +360,7 @@ class ElasticGroup:
         elif self._layout is None:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        work = self.steps.end_round(span, steps)  # The norm has waited for the GPU.
+        work = self.steps.end_round(span, steps)
         arrival = Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.place.is_last else REGULAR,
@@ -364,6 +373,9 @@ class ElasticGroup:
             rate=self.learning_rate,
             total=total if abs(total) < _MAX_TOTAL else 0.0,
             task=self.place.number,
+            timed_steps=work.timed_steps,
+            fixed_examples=work.fixed_examples,
+            work_seconds=self._work.take(is_on_cpu=self._gpu is None),
         )
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
         if span.start == 0:  # once in a period
@@ -393,11 +405,12 @@ class ElasticGroup:
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note the `mean` update of the weights in `span`, whose round has just finished. Collective."""
-        if not self.steps.share:
-            return
-        if last := self.membership.last:
+        last = self.membership.last
+        # One site agrees with itself, whatever the noise is.
+        if last and last.splits and sum(map(bool, last.weights.values())) > 1:
             [square] = self._add_over_shards((norm := compute_norm(mean)) * norm)
-            self._factor.add_round(last, square, len(span) / self._spans[-1].stop)
+            squares = sum(weight * last.arrivals[site].norm ** 2 for site, weight in last.weights.items() if weight)
+            self._factor.add_round(squares / sum(last.weights.values()), square, len(span) / self._spans[-1].stop)
         # A checkpoint or a newcomer may end a round early at one site, which then waits for the merge.
         if self.interruption.is_synchronizing:
             self._follow_commit()
@@ -412,9 +425,10 @@ class ElasticGroup:
             self.rate_factor = self._factor.compute(share.fraction)
 
     def _finish_queued_work(self) -> None:
-        """Wait for the GPU, whose work would otherwise pass for a wait for the other sites."""
+        """Wait for the GPU, whose work would otherwise pass for that of a round, or for a wait for the other sites."""
         if self._gpu is not None:
-            torch.cuda.current_stream(self._gpu).synchronize()
+            with self._work.counting(is_counted=False):
+                torch.cuda.current_stream(self._gpu).synchronize()
 
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""

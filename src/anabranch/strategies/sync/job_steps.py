@@ -5,8 +5,6 @@ from typing import NamedTuple
 from anabranch.sites import Commit, Membership, StepClock, divide_batch, divide_equally, locate_share
 from anabranch.strategies.runtime.batch_share import BatchShare
 
-_LEAST_TIMED_STEPS = 3  # The first step of a new size may compile or allocate.
-
 
 class Work(NamedTuple):
     """The work that a site has done for a round.
@@ -15,11 +13,15 @@ class Work(NamedTuple):
         share: The fraction of the round's steps that it has taken.
         batch: The number of examples in each of them, or 0 if that is not known.
         step_seconds: The median time of its recent steps.
+        timed_steps: The number of those, or 0 if it is not known.
+        fixed_examples: The examples that cost as much as the fixed part of a step, or 0 if that is not known.
     """
 
     share: float
     batch: int
     step_seconds: float
+    timed_steps: int = 0
+    fixed_examples: float = 0.0
 
 
 class JobSteps:
@@ -35,13 +37,14 @@ class JobSteps:
     Attributes:
         batch: The number of examples in each step of the present task, or 0 if that is not known.
         length: The step at which the job ends, or 0 if that is not known.
-        share: The site's part of each batch of the present task, if the job splits its batches.
+        share: The site's part of each batch of the present task, once it is known that the job splits its batches.
     """
 
     def __init__(self, membership: Membership, batch: int = 0) -> None:
         self.batch = batch
         self.length = 0
         self._membership = membership
+        self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
 
     # The length.
@@ -69,11 +72,12 @@ class JobSteps:
         Args:
             steps: The steps that it has already taken.
             offset: The job's step at its step 0.
-            share: Its part of each batch, if the job splits its batches.
+            share: Its part of each batch, if the job splits its batches or may yet do so.
             is_queued: Whether it trains on a device for which the host only queues the work.
         """
         membership = self._membership
-        self.share = share
+        self._offered_share = share
+        self.share = share if self._splits else None
         self._offset = offset
         self._due_step = 0
         self._polled_step = steps
@@ -98,17 +102,18 @@ class JobSteps:
         """
         self._due_step = self.to_task_step(due_job_step)
         self._clock.restart()
+        job = self._membership.job
+        if self._offered_share and not self.share:  # The site's processes may have seen the job at different moments.
+            self._begin_to_split(*self._membership.processes.broadcast(bool(job and job.splits)))
         if not self.share:
             return
         site = self._membership.settings.site
-        job = self._membership.job
         counts = dict[str, int]()
         if job and not due_job_step and job.last and job.last.arrivals.keys() & set(job.members):
             counts = divide_batch(self.share.batch, job.last.arrivals, self.share.least)
         elif job and not due_job_step:  # The job begins or resumes, and no round has these sites.
             counts = divide_equally(self.share.batch, job.members, self.share.least)
         positions = locate_share(counts, site)
-        # The site's processes may have seen the job at different moments.
         self._move_share(range(*self._membership.processes.broadcast(positions.start, positions.stop)))
 
     # The steps.
@@ -142,23 +147,31 @@ class JobSteps:
         if not self.share:
             return Work(share, self.batch, step_seconds)
         count = len(self.share.positions)
-        is_timed = self._clock.timed_steps >= _LEAST_TIMED_STEPS
-        return Work(round(share / self.share.fraction, 6) if count else 0.0, count, step_seconds if is_timed else 0.0)
+        if not count:
+            return Work(0.0, 0, 0.0)
+        seconds, timed_steps = self._clock.time_size(count)
+        return Work(round(share / self.share.fraction, 6), count, seconds, timed_steps, self._clock.fixed_examples)
 
     def follow_commit(self, commit: Commit | None) -> None:
         """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.
 
         All sites must call this at the same step, which is the one at which they apply that round.
         """
+        self._begin_to_split(commit and commit.splits)
         if share := self.share:
             site = self._membership.settings.site
             counts = divide_batch(share.batch, commit.arrivals, share.least) if commit else {site: share.batch}
             self._move_share(locate_share(counts, site))
 
+    def _begin_to_split(self, splits: object) -> None:
+        if splits:
+            self._splits = True
+            self.share = self._offered_share
+
     def _move_share(self, positions: range) -> None:
         assert self.share is not None
         if len(positions) != len(self.share.positions):
-            self._clock.forget_times()
+            self._clock.resize(len(self.share.positions))
         self.share.positions = positions
 
     def forget_fragments(self) -> None:

@@ -1,4 +1,4 @@
-"""The factor on the inner learning rate of a site that trains on a part of each batch.
+"""The factor on the inner learning rate of a site or worker that trains on a part of each batch.
 
 Adam and Muon normalize their steps. If noise dominates the gradients, a site with the share s of the batch therefore
 moves only √s times as far in the useful direction as the whole batch would. If the signal dominates, as at the start,
@@ -13,8 +13,6 @@ A fixed 1 / √s would make a recipe without a warm-up diverge.
 import math
 
 import torch
-
-from anabranch.sites import Commit
 
 _MAX_FACTOR = 2.0
 _MEMORY = 0.7  # of the averages, after all weights have had a round
@@ -31,14 +29,10 @@ class RateFactor:
     def __init__(self) -> None:
         self.state = torch.zeros(1, 1, 2, dtype=torch.float64, device="cpu")
 
-    def add_round(self, commit: Commit, mean_square: float, fraction: float) -> None:
-        """Count the round `commit` for a `fraction` of the weights, whose mean has the squared norm `mean_square`."""
-        weights = {site: weight for site, weight in commit.weights.items() if weight}
-        if len(weights) < 2:  # One site agrees with itself, whatever the noise is.
-            return
-        squares = sum(weight * commit.arrivals[site].norm ** 2 for site, weight in weights.items())
+    def add_round(self, mean_of_squares: float, square_of_mean: float, fraction: float = 1.0) -> None:
+        """Count a round of several updates for a `fraction` of the weights, by mean(‖Δ‖²) and ‖mean(Δ)‖²."""
         self.state.mul_(_MEMORY**fraction)
-        self.state.add_(self.state.new_tensor([squares / sum(weights.values()), mean_square]))
+        self.state.add_(self.state.new_tensor([mean_of_squares, square_of_mean]))
 
     def compute(self, share: float) -> float:
         """Return the factor for a site that takes the fraction `share` of each batch."""

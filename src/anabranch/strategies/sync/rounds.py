@@ -53,9 +53,7 @@ class Rounds:
                 task.skip()
                 self.optimizer.advance_step()  # all workers follow one schedule
             else:
-                if task.sites and task.sites.steps.share and self.optimizer.normalizes_steps:
-                    self.optimizer.rate_factor = task.sites.rate_factor
-                    task.log_metrics({"rate factor": task.sites.rate_factor})
+                self._set_rate_factor()
                 with self.balancer.measure_compute(batch) if self.balancer else nullcontext():
                     custom_step = self.descend
                     loss = (
@@ -73,8 +71,15 @@ class Rounds:
         if self.every is None:
             self._synchronize()
 
+    def _set_rate_factor(self) -> None:
+        sites = self.task.sites
+        factor = sites.rate_factor if sites and sites.steps.share else self.balancer and self.balancer.rate_factor
+        if factor and self.optimizer.normalizes_steps:
+            self.optimizer.rate_factor = factor
+            self.task.log_metrics({"rate factor": factor})
+
     def _synchronize(self) -> None:
-        with self.task.sites.interruption.synchronizing() if self.task.sites else nullcontext():
+        with self.task.sites.synchronizing() if self.task.sites else nullcontext():
             self.synchronize()
 
     def end(self) -> None:

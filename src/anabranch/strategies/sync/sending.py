@@ -277,6 +277,8 @@ class Averager:
     ) -> None:
         if (sites := task.sites) and sites.membership.settings.is_fixed:
             comm, sites = sites.connect_fixed(), None
+            if balancer:
+                balancer.connect(comm)
         self._sites = sites
         self.weight: Callable[[], float] | None = None
         if weight_by_examples:
@@ -323,8 +325,9 @@ class Averager:
         call.
         """
         if self._balancer:
-            x.mul_(self._balancer.weight())
-        self._average(x)
+            self._balancer.average(x, self._average)
+        else:
+            self._average(x)
 
     def _average(self, x: Tensor) -> None:
         if self.weight:

@@ -25,6 +25,7 @@ from anabranch.strategies.sync.choice import (
     choose_probe,
     count_round_bytes,
     predict_speed_up,
+    predict_work,
 )
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.formatting import format_bit_rate, format_count
@@ -53,6 +54,7 @@ class Sample(NamedTuple):
     step_seconds: float
     latency: float
     bytes_per_second: float
+    work_scale: float = 1.0
 
 
 def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
@@ -127,7 +129,7 @@ class Review:
             hidden = max(0.0, sending - sent / self.conditions.bytes_per_second)
             if sent > _SMALLER * self._sent:
                 hidden = min(hidden, self._hidden_latency)
-            median = Sample(median.step_seconds, median.latency + hidden, sent / (sending - hidden))
+            median = median._replace(latency=median.latency + hidden, bytes_per_second=sent / (sending - hidden))
         return self.conditions._replace(**median._asdict())
 
     def _decide(self, samples: Sequence[Sample], current: Choice, least_gain: float) -> Choice | None:
@@ -163,7 +165,7 @@ class Tuner(Chooser):
         sites.choice = self._stored.numpy().tobytes().rstrip(b"\0").decode()
         sites.proposed_choice = sites.choice or None
         super().__init__(self._parse(sites.choice) if sites.choice else choose_probe(weights, given))
-        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer, is_split=bool(sites.steps.share))
+        unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer)
         self._review = Review(unmeasured._replace(is_on_cpu=task.objective.weights.is_cpu), given)
         self._members = set[str]()
         self._previous: Choice | None = None  # of the round whose times the next commit has
@@ -188,7 +190,9 @@ class Tuner(Chooser):
 
     def _review_round(self, commit: Commit) -> Choice | None:
         # Trainers agree on their length only after their strategies have started.
-        self._review.conditions = self._review.conditions._replace(steps=self._task.total_steps)
+        self._review.conditions = self._review.conditions._replace(
+            steps=self._task.total_steps, is_split=bool(commit.splits)
+        )
         members = set(commit.arrivals)
         if members != self._members:
             self._members = members
@@ -201,6 +205,9 @@ class Tuner(Chooser):
         sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
+        if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
+            assumed = predict_work(self._review.conditions._replace(work_scale=1.0), self.choice)
+            sample = sample._replace(work_scale=work / assumed)
         return self._review.add(sample, self.choice) if sample else None
 
     def _parse(self, text: str) -> Choice:
@@ -233,7 +240,7 @@ class Tuner(Chooser):
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
                 f"auto has chosen --strategy {self.choice.flags}"
             )
-        if not self._has_warned:
+        if not (self._has_warned or commit.splits):  # `GainMeter` then measures the gain.
             self._warn_of_no_gain(commit)
 
     def _warn_of_no_gain(self, commit: Commit) -> None:
@@ -259,7 +266,7 @@ def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[st
     if speed_up * pace > 1:
         return ""
     verdict = f"With these settings, site {get_name(fastest)} alone would probably finish sooner."
-    if speed_up > 1 and pace < _UNEQUAL_PACE and not conditions.is_split:
+    if speed_up > 1 and pace < _UNEQUAL_PACE:
         return (
             f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch, "
             f"about {pace:.0%} of its present one."

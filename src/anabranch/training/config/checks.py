@@ -53,6 +53,7 @@ Need = Literal[
 
 MAX_THREADS = 1024  # With several thousand threads, thread creation fails and the process dies silently.
 _PATH_OPTIONS = ("data", "test_data", "tokenizer", "token_file", "out")
+_SPLITTING_STRATEGIES = ("allreduce", "averaging")
 
 
 def check_own_options(config: Config) -> None:
@@ -370,29 +371,49 @@ def _check_join(config: Config) -> None:
         )
 
 
-def _check_split_batches(config: Config) -> None:
-    """Reject options whose effect would change with a site's part of the batch."""
+def find_split_conflict(config: Config) -> str:
+    """Return why the sites or the workers of `config` cannot divide each batch and what to do, or "" if they can."""
     split = flag("split_batches")
-    if config.parallel.strategy == "allreduce":
-        raise UsageError(f"{split} needs a strategy with rounds. Use {flag('strategy', 'auto')}, or remove {split}.")
+    parallel = config.parallel
     if config["weight_by_examples"]:
-        raise UsageError(f"{split} already weights each site by its examples. Remove {flag('weight_by_examples')}.")
+        return f"{split} already weights each update by its examples. Remove {flag('weight_by_examples')}."
     if config.training.penalty:
-        raise UsageError(
-            f"{flag('penalty')} is divided by the size of a site's batch, which {split} changes. Use "
+        return (
+            f"{flag('penalty')} is divided by the size of a local batch, which {split} changes. Use "
             f"{flag('weight_decay')} instead."
         )
+    unsuited: dict[str, object] = {"push": "gradients", "take_part": 1}  # each with the one value that suits
+    if parallel.strategy == "allreduce":
+        unsuited["overlap"] = False
+    if parallel.join is None:
+        if others := [each.name for each in config.all_capabilities if each.name not in _SPLITTING_STRATEGIES]:
+            return f"Workers can use {split} only with allreduce or averaging, and not with {others[0]}."
+        unsuited |= {name: Config()[name] for name in ("split", "data_servers", "deal", "finetune_workers")}
+    if names := [name for name, value in unsuited.items() if config[name] and config[name] != value]:
+        return f"{split} cannot be combined with {flag(names[0])}. Remove one of them."
+    return ""
+
+
+def check_adds_batches(config: Config, command: str) -> None:
+    """Raise a `UsageError` for split batches in a `command` whose figures assume a batch for each worker."""
+    if config.parallel.split_batches:
+        raise UsageError(
+            f"`anabranch {command}` gives each worker a batch of its own, so it cannot use {flag('split_batches')}. "
+            f"Remove that option, or pass it to `anabranch train` with {flag('workers')}."
+        )
+
+
+def _check_split_batches(config: Config) -> None:
+    parallel = config.parallel
+    if parallel.split_batches and (parallel.join or parallel.workers > 1) and (problem := find_split_conflict(config)):
+        raise UsageError(problem)
 
 
 def _check_site(config: Config) -> None:
     """Reject options that do not suit a site of a job, or that only a site can use."""
     parallel, join = config.parallel, flag("join")
     if parallel.join is None:
-        if parallel.split_batches and parallel.workers > 1:
-            raise UsageError(
-                f"{flag('split_batches')} divides the batches among sites, and not among workers. Divide "
-                f"{flag('batch_size')} by their number, and add {flag('balance')}."
-            )
+        _check_split_batches(config)
         if unused := [name for name in ("site", "token_file", "min_replicas", "deadline") if config[name] is not None]:
             raise UsageError(f"{flag(unused[0])} has no effect without {join}. Pass both or neither.")
         return
@@ -405,8 +426,7 @@ def _check_site(config: Config) -> None:
     if parallel.site is None:
         raise UsageError(f"{join} needs a name for this site, which selects its data. Add {flag('site')}.")
     parse_site_part(parallel.site)
-    if parallel.split_batches:
-        _check_split_batches(config)
+    _check_split_batches(config)
     if parallel.strategy in CATALOGUE:  # A parameter server would otherwise be blamed on the backend.
         check_suits_sites(CATALOGUE[parallel.strategy].make(DEFAULT_RULE), "join")
     if parallel.workers > 1:

@@ -225,10 +225,11 @@ class _Processes:
     start_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites for which the job waits at its start, for --join. It then continues with --min-sites."""
     split_batches: bool | None = None
-    """Let the sites divide each batch by their speeds instead of adding one each, for --join.
-    The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once."""
+    """Let the sites or workers divide each batch by their speeds, instead of adding one each.
+    The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once.
+    Default: on for a job with auto whose second site has the same examples and names no batch."""
     order_site: tyro.conf.Suppress[str | None] = None
-    """In a job that splits its batches, the first site, whose order of the data all sites use."""
+    """In a job that splits its batches or may yet do so, the first site, whose order of the data all sites use."""
     microbatch_size: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)
     """In such a job, the `batch_size` that this site was given in place of the job's."""
     deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
@@ -288,6 +289,11 @@ class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of t
         """Return a copy in which `options`, by flag, are added to the options of the user's strategy."""
         merged = {**dict(self.custom_options or ()), **options}
         return replace(self, custom_options=tuple(sorted(merged.items())) or None)
+
+    @property
+    def batches_per_step(self) -> int:
+        """The number of batches that the workers draw in a step, which is 1 if they divide it."""
+        return 1 if self.split_batches else self.workers
 
     def rename_custom_options(self, names: Mapping[str, str]) -> "ParallelOptions":
         """Return a copy in which the options of the user's strategy have new `names`, which may be built-in flags."""

@@ -59,6 +59,8 @@ def resolve_strategy(config: Config, examples: int) -> Config:
         return config
     if not parallel.explicit_strategy_options().keys() <= set(CATALOGUE[SHORT_RUN_STRATEGY].takes):  # such as `every`
         return config
+    if parallel.split_batches:  # It gives the result of one worker.
+        return config.with_options(strategy=SHORT_RUN_STRATEGY)
     batch = max(1, PhaseOptions.of(resolve_defaults(config, examples).training).batch * training.accumulate)
     steps_per_epoch = math.ceil(math.ceil(examples / parallel.workers) / batch)
     is_one_pass = model.is_language_model and training.epoch_limit == 1
@@ -97,9 +99,9 @@ def resolve_defaults(
         layerwise = config.model.description.kind == "dbn"
     if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
         config = config.with_options(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
+    workers = config.parallel.batches_per_step
     if config.training.batch_size is None and (limit := config.model.description.max_default_batch):
-        config = config.with_options(batch_size=min(limit, default_batch_size(examples, config.parallel.workers)))
-    workers = config.parallel.workers
+        config = config.with_options(batch_size=min(limit, default_batch_size(examples, workers)))
     labeled = examples - unlabeled
     if (site := config.parallel.site) is not None:  # The defaults should suit the job, not its one site.
         _, parts = parse_site_part(site) or (0, 1)
@@ -153,7 +155,11 @@ def resolve_defaults(
         parallel=_resolve_strategy_options(config, heuristics),
         training=_resolve_training(config, heuristics),
         finetuning=_resolve_finetuning(
-            config, labeled, workers if site else config.finetuning_workers, layerwise=layerwise, few=is_short_run
+            config,
+            labeled,
+            workers if site or workers == 1 else config.finetuning_workers,
+            layerwise=layerwise,
+            few=is_short_run,
         ),
     )
 
@@ -213,7 +219,7 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
 
     The first argument holds the user's options, and the second the same config with its defaults resolved.
     """
-    options, workers = PhaseOptions.of(resolved.training), resolved.parallel.workers
+    options, workers = PhaseOptions.of(resolved.training), resolved.parallel.batches_per_step
     if not (
         isinstance(config.training.learning_rate, DefaultFloat)
         and _uses_heuristics(config, PhaseOptions.of(config.training))

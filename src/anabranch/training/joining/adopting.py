@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.errors import UsageError, flag
 from anabranch.sites import LOCAL, JobDefinition, format_difference
-from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
+from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, list_published
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.resolution import get_defaults_mode
 from anabranch.training.config.schema import Config
@@ -25,8 +25,6 @@ def read_job_options(definition: JobDefinition) -> dict[str, Any]:
     defaults = Config()
     options = {name: defaults[name] for name in (*PUBLISHED_OPTIONS, "eval_every")} | dict(definition.options)
     names = {*list_published(options), *(BATCH_OPTIONS if options["strategy"] == "allreduce" else ())}
-    if options["split_batches"]:
-        names.update(SPLIT_OPTIONS)
     return {name: value for name, value in options.items() if name in names}
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 
 from anabranch.errors import UsageError
-from anabranch.sites import LOCAL, Scalar, make_definition_error
+from anabranch.sites import EXAMPLES_HASH, LOCAL, Scalar, make_definition_error
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.sync.shared_settings import list_elastic_strategies
 from anabranch.training.config.kinds import PUBLISHED_OPTIONS, SPLIT_OPTIONS
@@ -25,6 +25,8 @@ _MAX_LAYERS = 1000  # Even a model without weights takes time and memory for eac
 def check_options(options: Mapping[str, Scalar]) -> None:
     """Raise a `UsageError` unless a site may adopt the `options` of a definition."""
     for name, value in options.items():
+        if name == EXAMPLES_HASH:  # It is only compared.
+            continue
         if name not in (*PUBLISHED_OPTIONS, *SPLIT_OPTIONS, "eval_every"):
             raise make_definition_error(f"it sets {name!r}, which is not an option of a job")
         if (value == LOCAL and name in _MAY_BE_LOCAL) or (value is None and name == "epochs"):

@@ -12,13 +12,23 @@ import torch
 from anabranch.data import Preparation
 from anabranch.errors import flag
 from anabranch.models.pretrained import PretrainedTokenizer
-from anabranch.sites import LOCAL, MAX_DEFINITION_BYTES, Property, Scalar, hash_text, shorten
+from anabranch.sites import (
+    EXAMPLES_HASH,
+    LOCAL,
+    MAX_DEFINITION_BYTES,
+    SPLIT_BATCHES,
+    Property,
+    Scalar,
+    hash_text,
+    shorten,
+)
 from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.checksums import project_values
 from anabranch.strategies.sync.joint_stopping import may_stop_early
 from anabranch.strategies.sync.shared_settings import list_strategy_values
 from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
 from anabranch.training.config.schema import Config
+from anabranch.training.joining.examples_hash import hash_training_examples
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.option_names import to_standard_name
@@ -78,8 +88,8 @@ def _read_published(run: ResolvedRun) -> dict[str, Any]:
 def get_job_value(config: Config, name: str) -> Any:
     """Return the option `name` of `config` as a definition has it."""
     value = config[name]
-    if name == "split_batches":
-        return value or None
+    if name == SPLIT_BATCHES:
+        return None if value is None and config.parallel.order_site else bool(value)  # Only a new job leaves it open.
     if name == "epochs":
         return config.training.epoch_limit
     if name in ("clip_norm", "finetune_clip_norm") and value == math.inf:
@@ -98,7 +108,9 @@ def get_job_value(config: Config, name: str) -> Any:
 def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) -> dict[str, str]:
     """Return the values of the training options that must be equal at all sites."""
     names = (*JOB_TOPICS["optimizer"], *JOB_TOPICS["schedule"], "epochs", "max_steps", "penalty", "seed")
-    values = {name: get_job_value(run.config, name) for name in names} | _describe_batch(run)
+    values = {name: get_job_value(run.config, name) for name in names}
+    if exchange_of(run.training.plan.strategy).sites == "fixed":
+        values |= {name: run.config[name] for name in BATCH_OPTIONS}
     if may_stop_early(run.training.plan.stopping):
         values |= {name: run.config[name] for name in JOB_TOPICS["stopping"]}
         values[_INTERVAL] = run.config.training.eval_every or run.config.training.epoch_steps or epoch_steps
@@ -110,11 +122,9 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
 
 
 def _describe_batch(run: ResolvedRun) -> dict[str, Scalar]:
-    if run.config.parallel.split_batches:
-        names = SPLIT_OPTIONS if run.finetuning else BATCH_OPTIONS
-        return {name: run.config[name] for name in (*names, "split_batches", "order_site")}
-    is_fixed = exchange_of(run.training.plan.strategy).sites == "fixed"
-    return {name: run.config[name] for name in BATCH_OPTIONS if is_fixed}
+    options = {name: run.config[name] for name in (SPLIT_OPTIONS if run.finetuning else BATCH_OPTIONS)}
+    is_open = get_job_value(run.config, SPLIT_BATCHES) is None
+    return options | ({EXAMPLES_HASH: hash_training_examples(run.dataset)} if is_open else {})
 
 
 def describe_properties(run: ResolvedRun) -> dict[str, Property]:

@@ -13,6 +13,8 @@ from anabranch.data import Preparation
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import CheckpointError, DataError, UsageError, flag
 from anabranch.sites import (
+    ORDER_SITE,
+    SPLIT_BATCHES,
     DefinedJob,
     JobDefinition,
     Lobby,
@@ -39,6 +41,13 @@ from anabranch.training.joining.describing import (
     describe_properties,
     get_job_value,
 )
+from anabranch.training.joining.splitting import (
+    describe_option,
+    find_reason_to_add,
+    has_first_examples,
+    leave_open,
+    list_batch_options,
+)
 from anabranch.training.resume import describe_fresh_start
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
@@ -46,7 +55,7 @@ from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_replicas"
-_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", "order_site")
+_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES)
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -137,7 +146,7 @@ class Joiner:
             return self._adopt(config, job)
         # Sites that start together read their data at the same time, and a mistake needs no coordinator to be found.
         try:
-            run = self._resolve(config, {})
+            run = self._resolve(config, leave_open(config))
         except (UsageError, DataError):
             if lobby.has_predecessor() and (job := lobby.wait_for_turn()):
                 return self._adopt(config, job)
@@ -145,7 +154,7 @@ class Joiner:
         job = lobby.wait_for_turn()
         if job:
             _check_backup(config, job.position)
-        if job and not _has_definition(run, job.definition):
+        if job and not _has_definition(run, job):
             del run  # Its data are read again.
             return self._adopt(config, job)
         preparation = describe_preparation(run)
@@ -153,17 +162,42 @@ class Joiner:
             notice("The preparation of the data is too large to publish, so other sites must arrive at the same one.")
         if preparation and "table" in preparation:  # This site reads its table as the others will.
             with hiding_status():
-                return self._resolve(config, {}, preparation)
+                return self._resolve(config, leave_open(config), preparation)
         return run
 
     def _adopt(self, config: Config, job: DefinedJob) -> ResolvedRun:
         _check_backup(config, job.position)
-        options = read_job_options(job.definition)
+        if job.splits is not None or ORDER_SITE not in job.definition.options:
+            return self._adopt_with(config, job, splits=bool(job.splits))
+        assert self._lobby is not None
+        reason = find_reason_to_add(config, self.given)
+        run = self._adopt_with(config, job, splits=not reason)
+        if not (reason or config.parallel.split_batches or has_first_examples(run, job.definition)):
+            reason = "this site has other training examples than the first"
+            run = self._stop_splitting(run)
+        splits = self._lobby.decide(job, splits=not reason)
+        if splits == bool(reason):  # Another site has decided meanwhile.
+            del run
+            return self._adopt_with(config, job, splits=splits)
+        if reason and config.parallel.split_batches is None:
+            log_wrapped(f"The job does not split its batches, because {reason}. {describe_option()}")
+        return run
+
+    def _stop_splitting(self, run: ResolvedRun) -> ResolvedRun:
+        """Return `run` with a batch of its own, of the same size. Nothing else has depended on that yet."""
+        changes = {SPLIT_BATCHES: False, ORDER_SITE: None}
+        adopted, preparation = json.loads(self._adoption)
+        self._adoption = json.dumps([adopted | changes, preparation])
+        return replace(run, config=run.config.with_options(**changes))
+
+    def _adopt_with(self, config: Config, job: DefinedJob, *, splits: bool) -> ResolvedRun:
+        """Return the run of a new site of `job`, whose sites divide each batch if it `splits`."""
+        options = read_job_options(job.definition) | list_batch_options(job.definition, self.given, splits=splits)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
-        compared = set(self.given)
+        compared = set(self.given) - {ORDER_SITE}
         limit = {}
-        if options["split_batches"] and "batch_size" in compared:
+        if splits and "batch_size" in compared:
             compared.remove("batch_size")
             limit["microbatch_size"] = config["batch_size"]
         try:
@@ -178,6 +212,8 @@ class Joiner:
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
+        if news.get("accumulate") == 1:
+            del news["accumulate"]
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):
@@ -278,8 +314,11 @@ def _read_definition(checkpoints: list[Path]) -> JobDefinition | None:
     return None
 
 
-def _has_definition(run: ResolvedRun, job: JobDefinition) -> bool:
-    """Return whether `run` has arrived at the definition of the `job` by itself."""
+def _has_definition(run: ResolvedRun, defined: DefinedJob) -> bool:
+    """Return whether `run` has arrived at the definition of a job by itself. A job that was left open never fits."""
+    job = defined.definition
+    if job.splits is None and ORDER_SITE in job.options:
+        return False
     options = {_MIN_SITES: 1} | describe_options(run)
     has_preparation = json.dumps(describe_preparation(run)) == json.dumps(job.preparation)
     has_meaning = not compare_properties(describe_properties(run), job.properties)

@@ -75,7 +75,7 @@ def render_page(status: Status) -> str:
 <h1>{title}</h1>
 <p class="note">{_format_time(status["time"])} · {relayed} relayed ·
 <a href="status.json">JSON</a> · <a href="metrics">metrics</a></p>
-<p>{format_times(status)}</p>
+<p>{_to_html(format_times(status))}</p>
 <h2>Sites</h2>{_render_sites(status)}
 <h2>Training loss by round</h2>{_render_chart(status["losses"])}
 <h2>Options of the job</h2>{_render_options(status)}
@@ -162,6 +162,9 @@ def render_metrics(status: Status) -> str:
     ]
     for key, (name, description) in _JOB_METRICS.items():
         lines += _render_metric(name, description, {"": status.get(key)})
+    gain = status.get("gain") or {}
+    lines += _render_metric("speed_up", "The speed over that of the fastest site alone.", {"": gain.get("speed_up")})
+    lines += _render_metric("saved_seconds", "The time that the sites have saved by that.", {"": gain.get("saved")})
     refusals = {_make_label("reason", reason): count for reason, count in relay["refusals"].items()}
     lines += _render_metric("refusals_total", "The connections that were refused or closed.", refusals)
     for key, (name, description) in _SITE_METRICS.items():

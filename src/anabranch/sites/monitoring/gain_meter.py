@@ -1,0 +1,103 @@
+"""The meter of the time that a job with split batches gains over its fastest site alone.
+
+That site's step on the whole batch follows from `log/shares.py`. It is compared with what a step really costs here,
+which includes the waits and the rounds. Evaluations and checkpoints would take as long at one site, so they count on
+both sides.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+
+from anabranch.sites.log.gain import Gain, add_gains
+from anabranch.sites.log.job import REGULAR, Commit, get_name
+from anabranch.sites.log.shares import StepCost, fit_costs, predict_balanced_step
+
+_RECENT_SECONDS = 30.0
+_LEAST_ROUNDS = 2
+_CLEAR_LOSS = 0.95  # The estimate is no better than this.
+_ROUNDS_IN_STEPS = 2  # Up to this many steps for each round, the median step includes a round's work.
+
+
+class GainMeter:
+    """The observer of the rounds of the `site` with that ID.
+
+    Attributes:
+        total: The gain in all of its rounds.
+    """
+
+    def __init__(self, site: str) -> None:
+        self._site = site
+        self.total = Gain()
+        self._previous: tuple[int, float, float] | None = None  # the step, the time and the waits at the last round
+        self._members = list[str]()
+        self._recent = deque[Gain]()
+        self._recent_seconds = 0.0
+        self._hindering_seconds = 0.0  # for which this site's steps have held the others up
+        self._has_warned = False
+
+    def restart(self) -> None:
+        """Leave out the time since the last round, in which the site has not trained."""
+        self._previous = None
+
+    def add_round(self, commit: Commit, now: float, waited: float) -> Gain | None:
+        """Return the gain since the previous round, if it is known. The site has `waited` that many seconds in all."""
+        previous = self._previous
+        self._previous = (commit.step, now, waited)
+        if list(commit.arrivals) != self._members:  # That round has waited for a failure to show, or for a newcomer.
+            self._members = list(commit.arrivals)
+            self._recent.clear()
+            self._recent_seconds = self._hindering_seconds = 0.0
+            return None
+        own = commit.arrivals[self._site]
+        costs = fit_costs(commit.arrivals)
+        is_timed = all(site in costs for site, arrival in commit.arrivals.items() if arrival.batch)
+        if not (previous and commit.splits and len(self._members) > 1 and costs and is_timed):
+            return None
+        steps = commit.step - previous[0]
+        if steps <= 0 or own.phase != REGULAR:
+            return None
+        batch = sum(arrival.batch for arrival in commit.arrivals.values())
+        fastest = min(costs, key=lambda site: costs[site].predict(batch))
+        seconds = now - previous[1]
+        work = own.work_seconds if steps > _ROUNDS_IN_STEPS else 0.0
+        cost = min(seconds, steps * own.step_seconds + waited - previous[2] + work)
+        saved = steps * costs[fastest].predict(batch) - cost
+        gain = Gain(round(seconds, 4), round(saved, 4), get_name(fastest), not costs[fastest].fixed)
+        self._remember(gain)
+        self._hindering_seconds = self._hindering_seconds + seconds if self._hinders(commit, costs, batch) else 0.0
+        return gain
+
+    def _remember(self, gain: Gain) -> None:
+        total = add_gains([self.total, gain])
+        self.total = total._replace(is_bound=gain.is_bound)
+        self._recent.append(gain)
+        self._recent_seconds += gain.seconds
+        while len(self._recent) > _LEAST_ROUNDS and self._recent_seconds - self._recent[0].seconds > _RECENT_SECONDS:
+            self._recent_seconds -= self._recent.popleft().seconds
+
+    def _hinders(self, commit: Commit, costs: Mapping[str, StepCost], batch: float) -> bool:
+        others = [cost for site, cost in costs.items() if site != self._site]
+        own_seconds = commit.arrivals[self._site].step_seconds
+        return bool(others) and predict_balanced_step(batch, others) < _CLEAR_LOSS * own_seconds
+
+    def take_warning(self) -> str:
+        """Return a warning, once, if the job has lately been slower than it would be with fewer sites, or else ""."""
+        if self._has_warned or self._recent_seconds < _RECENT_SECONDS:
+            return ""
+        recent = add_gains(self._recent)
+        warning = ""
+        is_usual = 2 * sum(gain.saved < 0 for gain in self._recent) > len(self._recent)  # unlike a single stall
+        if recent.speed_up < _CLEAR_LOSS and is_usual:
+            subject = "The other sites make" if recent.fastest == get_name(self._site) else "This site makes"
+            warning = (
+                f"{subject} the job slower: it runs at {recent.speed_up:.0%} of the speed of {recent.fastest} alone. "
+                "The steps are too short for the link, or gain too little from a smaller batch. Stop all sites but "
+                f"{recent.fastest}, or start a job with a larger batch."
+            )
+        elif self._hindering_seconds > _RECENT_SECONDS:
+            warning = (
+                "This site makes the job slower: its step takes longer than the others would need for the whole "
+                "batch. Stop it, and they continue."
+            )
+        self._has_warned = bool(warning)
+        return warning

@@ -1,0 +1,37 @@
+"""The division of a batch by speeds, for workers and for sites alike."""
+
+import heapq
+import math
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+LEAST_GAIN = 1.05
+"""The factor by which another division must shorten the longest step. Steps vary by less without a cause."""
+
+_MAX_PIECES = 32  # Each count is another shape, for which `torch.compile` may compile.
+
+
+def count_pieces(batch: int, takers: int, least: int = 1) -> int:
+    """Return the number of pieces, of at `least` so many examples, in which that many `takers` divide a `batch`."""
+    return max(1, batch // max(least, math.ceil(batch / max(_MAX_PIECES, 2 * takers))))
+
+
+def divide_by_speeds(examples: int, speeds: Sequence[float], pieces: int | None = None) -> list[int]:
+    """Return the counts of the `examples` with which the last of those with these `speeds` ends soonest.
+
+    Each gets a whole number of nearly equal `pieces`, and at least one while there are any. Default: single examples.
+
+    Example:
+        >>> divide_by_speeds(12, [2.0, 1.0, 0.001])
+        [8, 3, 1]
+    """
+    total = pieces or examples
+    counts = [int(place < total) for place in range(len(speeds))]
+    endings = [(2 / speed, place) for place, speed in enumerate(speeds)]  # with one more piece
+    heapq.heapify(endings)
+    for _ in range(total - sum(counts)):
+        place = endings[0][1]
+        counts[place] += 1
+        heapq.heapreplace(endings, ((counts[place] + 1) / speeds[place], place))
+    ends = [examples * end // total for end in accumulate(counts, initial=0)]
+    return [stop - start for start, stop in pairwise(ends)]
