@@ -49,7 +49,7 @@ def main() -> int:
         check_rig(options.rig)
     torch.set_num_threads(1)
     load_text("train")
-    run = Run(options.model, options.batch_size, OURS, "auto", 2, "muon", 0.005, options.steps, is_split=True)
+    run = Run(options.model, options.batch_size, OURS, "auto", 2, "muon", 0.007, options.steps, is_split=True)
     run = replace(run, held_out_tokens=1024, momentum=0.8)
     half = replace(run, library=ALONE, strategy="allreduce", sites=1, batch=run.site_batch)
     ratios = []

@@ -139,8 +139,8 @@ class Benchmark:
 
     def _make_candidate(self, library: str, sites: int, optimizer: str) -> Run:
         options = self._options
-        paced_rate = 0.01 if options.add_batches else 0.02
-        rate = 0.0015 if optimizer == "adamw" else paced_rate if options.paced else 0.005
+        for_adamw, for_muon, for_paced = (0.0015, 0.005, 0.01) if options.add_batches else (0.0022, 0.007, 0.02)
+        rate = for_adamw if optimizer == "adamw" else for_paced if options.paced else for_muon
         run = Run(options.model, options.batch_size, library, VARIANTS[library][0], sites, optimizer, rate)
         run = replace(run, momentum=0.8, is_split=not options.add_batches, slowness=options.slowness)
         if options.paced:

@@ -1,16 +1,19 @@
 """`split_batches` for the workers of one launcher, and for sites under allreduce."""
 
+import os
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
 import torch
-from site_threads import Coordinator, flatten, start, wait_until
+from site_threads import Coordinator, flatten, wait_until
 from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.cluster import Straggling, customize_cluster
 
 NOISE = torch.randn(203, 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 DATA = NOISE[:, :4], NOISE[:, 4:] + NOISE[:, :1]
@@ -55,7 +58,9 @@ def test_slow_worker_gets_a_smaller_share_and_changes_no_result():
 
     examples = Examples()
     options = {"epochs": 2, "batch_size": 256, "progress": False, "dtype": "float64", "learning_rate": 0.05}
-    cluster = replace(load_cluster("laptop"), stragglers=(Slow(1, 3.0),))
+    cluster = replace(
+        customize_cluster("ethernet-10g", nodes=2), stragglers=(Straggling("slow-node", 3.0, nodes=(1,)),)
+    )
     split = anabranch.fit(
         "mlp:64-2000-10", "digits", workers=2, split_batches=True, cluster=cluster, callbacks=examples, **options
     )
@@ -90,15 +95,18 @@ def test_what_cannot_be_split_is_refused(options, message):
         fit(split_batches=True, **{"workers": 2} | options)
 
 
+def fit_site(address, name, **options):
+    return fit(join=address, site=name, strategy="allreduce", split_batches=True, **options)
+
+
 @pytest.mark.slow
 def test_sites_under_allreduce_give_the_result_of_one():
-    coordinator = Coordinator()
-    options = {"join": coordinator.address, "strategy": "allreduce", "split_batches": True}
-    alone = fit(site="a", min_sites=1, **options | {"join": (other := Coordinator()).address})
-    other.stop()
-    first = start(fit, site="a", min_sites=2, **options)
-    with coordinator.watch() as hub:
-        wait_until(lambda: (hub.job and hub.job.members) or first.done())
-    second = fit(site="b", min_sites=2, batch_size=5, **options)
-    assert_same_model(first.result(scale_timeout(60)), alone)
+    earlier, coordinator = Coordinator(), Coordinator()
+    alone = fit_site(earlier.address, "a", min_sites=1)
+    code = f"import runpy; runpy.run_path({__file__!r})['fit_site']({coordinator.address!r}, 'a', min_sites=2)"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with subprocess.Popen([sys.executable, "-c", code], env=environment) as first, coordinator.watch() as hub:
+        wait_until(lambda: (hub.job and hub.job.members) or first.poll() is not None)
+        second = fit_site(coordinator.address, "b", min_sites=2, batch_size=5)
+        assert first.wait(scale_timeout(60)) == 0
     assert_same_model(second, alone)
