@@ -1,4 +1,4 @@
-"""Compare the speed-up that `plan` predicts over one site with the whole runs of `time_to_loss.py --paced`.
+"""Compare the speed-up that `plan` predicts over one site with those of `time_to_loss.py --paced --add-batches`.
 
     python benchmarks/predictions/site_speed_up.py --out FOLDER --measured 1.68 2.66   # for 2 and 4 sites
 

@@ -1,5 +1,6 @@
 """`split_batches`: sites that divide each batch of one recipe. Each site is a thread."""
 
+import re
 import threading
 import time
 from concurrent.futures import FIRST_EXCEPTION, wait
@@ -12,9 +13,13 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
+from anabranch.cli.status import format_status
 from anabranch.errors import UsageError
+from anabranch.experiments.report.render import write_multi_run_report
 from anabranch.optim import Rule
-from anabranch.sites import Lobby, StepClock
+from anabranch.sites import Lobby, StepClock, describe_balance
+from anabranch.sites.monitoring.gain_meter import GainMeter
+from anabranch.training import site_run
 from anabranch.training.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -308,3 +313,39 @@ def test_stored_job_keeps_adding(relay, tmp_path):
     resumed = recipe | {"resume": True, "max_steps": 12, "min_sites": 2}
     a, b = finish(start_job(relay, {"a": Site(), "b": Site()}, resumed, None))
     assert len(a.examples[11]) == len(b.examples[11]) == 22
+
+
+def test_progress_status_summary_and_report_give_the_gain(relay, tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(site_run, "_FIRST_GAIN_SECONDS", 0)
+    monkeypatch.setattr(GainMeter, "add_round", with_clock(GainMeter.add_round))
+    recipe = RECIPE | {"strategy": BLOCKING, "batch_size": 20, "progress": True}
+    Site().fit(relay, "a", out=tmp_path / "alone", **recipe)
+    slow = Site(lambda _: 3, lambda _: time.sleep(0.02))
+    finish(start_job(relay, {"a": Site(), "b": slow}, recipe | {"start_sites": 2, "out": tmp_path / "a"}))
+    output = read_output(capfd)
+    assert "Shares of the batch: 75% at a, 25% at b. The sites are" in output
+    assert re.search(
+        r"The sites were 1\.[23]\d times as fast as a alone, and saved \d+ s", describe_sites(tmp_path / "a")
+    )
+    assert "times as fast as a alone" in " ".join(format_status(relay.server._make_status()))
+    write_multi_run_report([tmp_path / "a", tmp_path / "alone"], tmp_path / "report.html")
+    assert re.search(
+        r"With 2 sites, a ended [\d.]+ times as fast as alone on one site", (tmp_path / "report.html").read_text()
+    )
+
+
+def describe_sites(folder):
+    return describe_balance(RunDirectory(folder).read_membership(), "examples")
+
+
+def with_clock(add_round):
+    """Return `add_round` with the time of the sites' own clocks, by which each step lasts as long as the slowest."""
+    clocks = {}
+
+    def add(meter, commit, *_):
+        now, waited = clocks.get(meter, (0, 0))
+        longest = 2 * max(arrival.step_seconds for arrival in commit.arrivals.values())
+        clocks[meter] = now + longest, waited + longest - 2 * commit.arrivals[meter._site].step_seconds
+        return add_round(meter, commit, *clocks[meter])
+
+    return add

@@ -30,14 +30,15 @@ def test_time_is_interpolated_even_if_the_shorter_run_took_longer():
     assert interpolate_cost([(9.0, 5.0), (4.0, 3.0)], 4.0) == pytest.approx(6.0)
 
 
-def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(tmp_path):
-    options = ["--quick", "--steps", "20", "--libraries", "DDP", "Anabranch", "--out", tmp_path]
+@pytest.mark.parametrize(("mode", "adamw_steps"), [([], "20"), (["--add-batches"], "30")], ids=["split", "added"])
+def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(mode, adamw_steps, tmp_path):
+    options = ["--quick", "--steps", "20", "--libraries", "DDP", "Anabranch", "--out", tmp_path, *mode]
     output = run("sites/time_to_loss.py", *options)
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if line.startswith("| ")][1:]
     assert [row[0].partition(",")[0] for row in rows] == ["DDP", "Anabranch"] * 2
-    assert [row[1] for row in rows] == ["20", "20", "30", "30"]
+    assert [row[1] for row in rows] == ["20", "20", adamw_steps, adamw_steps]
     assert re.findall(r"^one site, (\w+), .* s per step$", output, re.MULTILINE) == ["muon", "adamw"]
     assert "streaming-diloco --carry" in output
-    assert all(float(row[-1]) > 0 for row in rows)
+    assert all(float(row[-2]) > 0 for row in rows)
     assert (tmp_path / "time_to_loss.png").stat().st_size
     assert output.endswith(run("sites/time_to_loss.py", *options))

@@ -5,7 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.sites.log import step_clock
+from anabranch.sites.log.job import Commit
 from anabranch.sites.log.pace import describe_balance
+from anabranch.sites.log.verdicts import Arrival
+from anabranch.sites.monitoring.gain_meter import GainMeter
 
 
 def make_log(round_seconds, rounds=30):
@@ -53,3 +56,64 @@ def test_steps_on_a_gpu_are_timed_with_their_queued_work(every, monkeypatch):
             host.now += 5
             host.waited += 5
     assert seconds == pytest.approx(0.8, rel=0.02)
+
+
+def test_clock_finds_the_fixed_part_from_two_sizes_and_follows_a_slowdown(monkeypatch):
+    host = SimpleNamespace(now=0.0, monotonic=lambda: host.now)
+    monkeypatch.setattr(step_clock, "time", host)
+    clock = step_clock.StepClock(0, lambda: 0.0)
+
+    def train(steps, examples, slowness=1):
+        for _ in range(steps):
+            host.now += slowness * 0.01 * (6 + examples)
+            clock.count_step(is_skipped=False)
+        return clock.time_size(examples)
+
+    assert (train(2, 24), clock.fixed_examples) == ((0, 0), 0)
+    assert train(3, 24) == pytest.approx((0.3, 5))
+    clock.resize(24)
+    assert (*train(40, 12), clock.fixed_examples) == pytest.approx((0.18, 31, 6))
+    assert (*train(4, 12, slowness=2), clock.fixed_examples) == pytest.approx((0.36, 7, 6))
+
+
+def measure(site, steps, waits, fixed=4.0):
+    """Return the meter of `site` and its log, for rounds of one step. `steps` has each site's count and seconds."""
+    meter, log, now, waited = GainMeter(site), [], 0.0, 0.0
+    for step, wait in enumerate(waits):
+        arrivals = {
+            x: Arrival(step, 0, 1, batch=n, step_seconds=t, fixed_examples=fixed) for x, (n, t) in steps.items()
+        }
+        now, waited = now + steps[site][1] + wait, waited + wait
+        gain = meter.add_round(Commit("", step, {}, {}, arrivals, splits=True), now, waited)
+        entry = {
+            "contributors": list(steps),
+            "work": {x: [1, *work] for x, work in steps.items()},
+            "split_batches": True,
+        }
+        log.append(entry | ({"gain": gain._asdict()} if gain else {}))
+    return meter, log
+
+
+def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
+    meter, log = measure("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 101)
+    assert describe_balance(log, "tokens") == (
+        "Shares of the tokens: 67% at a, 33% at b. The sites were 1.40 times as fast as a alone, and saved 40 s."
+    )
+    assert meter.take_warning() == ""
+    assert "at most 1.50 times" in describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
+
+
+@pytest.mark.parametrize(
+    ("site", "steps", "waits", "warning"),
+    [
+        ("b", {"a": (16, 1.0), "b": (8, 1.0)}, [1.0] * 17, "This site makes the job slower: it runs at 70%"),
+        ("a", {"a": (16, 1.0), "b": (8, 1.0)}, [1.0] * 17, "The other sites make the job slower"),
+        ("c", {"a": (12, 0.8), "b": (11, 0.8), "c": (1, 1.1)}, [0.0] * 30, "its step takes longer than the others"),
+        ("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 20 + [25.0], ""),
+    ],
+    ids=["slow link", "slow link at the fastest", "slow third site", "one stall"],
+)
+def test_site_that_makes_the_job_slower_is_told_once_within_a_minute(site, steps, waits, warning):
+    meter, _ = measure(site, steps, waits)
+    text = meter.take_warning()
+    assert (warning in text, bool(text), meter.take_warning()) == (True, bool(warning), "")

@@ -59,3 +59,23 @@ def test_survivors_and_a_newcomer_get_their_parts_at_once():
 
 def test_shares_stay_until_every_site_has_timed_its_own():
     assert divide_batch(32, arrive({"a": 20, "b": 12}, {"a": 9, "b": 0})) == {"a": 20, "b": 12}
+
+
+def test_few_timed_steps_need_a_clearer_imbalance():
+    def divide(timed_steps):
+        arrivals = arrive({"a": 16, "b": 16}, {"a": 1.0, "b": 1.3})
+        return divide_batch(32, {site: x._replace(timed_steps=timed_steps) for site, x in arrivals.items()})
+
+    assert (divide(3), divide(31)) == ({"a": 16, "b": 16}, {"a": 18, "b": 14})
+
+
+def test_short_steps_get_one_trial_and_stay_equal_if_they_are_mostly_fixed():
+    def divide(counts, seconds, fixed):
+        arrivals = arrive(counts, seconds)
+        return divide_batch(32, arrivals | {"b": arrivals["b"]._replace(fixed_examples=fixed)})
+
+    equal = {"a": 16, "b": 16}
+    assert (trial := divide(equal, {"a": 0.002, "b": 0.002}, 0)) == {"a": 24, "b": 8}
+    assert divide(trial, {"a": 0.002, "b": 0.002}, 480) == equal
+    assert divide(equal, {"a": 0.002, "b": 0.0026}, 480) == equal
+    assert divide(equal, {"a": 0.002, "b": 0.006}, 480)["b"] < 16

@@ -135,3 +135,22 @@ def test_jitter_does_not_lead_to_ever_smaller_messages():
         sent = count_round_bytes(66_000, 8, choice)
         choice = review.add(Sample(0.5, 0.3, sent / (sent / 117e3 + 0.8)), choice) or choice
         assert choice.every <= 8
+
+
+def test_rounds_that_cost_more_processor_time_become_rarer():
+    def count_rounds(work_seconds):
+        conditions = Conditions(10**6, 2, 0.25, 0.01, 1e8, 1000, "muon", is_on_cpu=True, is_split=True)
+        review, probe = Review(conditions, {}), choose_probe(conditions.weights, {})
+        for _ in range(3):
+            review.add_work(work_seconds, probe)
+            choice = review.add(Sample(0.25, 0.01, 1e8), probe)
+        return choice.fragments / choice.every
+
+    assert count_rounds(0.1) < count_rounds(0.001) / 2
+
+
+def test_more_sites_that_split_their_batches_get_a_shorter_period():
+    conditions = Conditions(10**6, 2, 0.5, 0.01, 1e8, 300, "muon", is_split=True)
+    two, eight = (choose(conditions._replace(sites=sites)) for sites in (2, 8))
+    assert eight.every < two.every <= 4
+    assert eight[-2:] == two[-2:] == (1, 0)

@@ -160,7 +160,7 @@ class SiteRun:
     _received: TaskState | None = field(default=None, init=False)  # the state from which the next task continues
     _checked_names: set[str] = field(default_factory=set, init=False)
     _knows_decision: bool = field(default=False, init=False)
-    _next_gain_seconds: float = field(default=_FIRST_GAIN_SECONDS, init=False)
+    _next_gain_seconds: float = field(default=0.0, init=False)
 
     @property
     def _name(self) -> str:
@@ -475,7 +475,7 @@ class SiteRun:
         if "gain" not in entry or not self._membership:
             return
         gain = self._membership.gain.total
-        if gain.seconds >= self._next_gain_seconds:
+        if gain.seconds >= max(_FIRST_GAIN_SECONDS, self._next_gain_seconds):
             self._next_gain_seconds = gain.seconds + min(gain.seconds, _MAX_GAIN_PAUSE_SECONDS)
             counts = {name: count for name, (_, count, _) in entry["work"].items()}
             shares = describe_shares({name: count / sum(counts.values()) for name, count in counts.items()}, "batch")

@@ -72,7 +72,7 @@ Train as a further site of a job that another site starts with `train`.
   TOKEN_FILE      the file from `anabranch invite`, with an address
   DATA            this site's text, table or image directory
   --device NAME   cpu or cuda; default: a GPU if there is one
-  --batch-size N  examples in this site's steps; with --split-batches, at once
+  --batch-size N  a batch of its own, or a limit if the job splits its batches
   --backup URL    where this site keeps a copy of its checkpoints
   --out DIR       run directory; default: runs/NAME, with the token's name
   --model NAME    only if the job's model is a local folder or your own code

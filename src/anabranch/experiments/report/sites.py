@@ -53,7 +53,7 @@ def build_sites_section(runs: Sequence[Run], score: str, scores: Mapping[str, fl
     first = pairs[0]
     texts = [
         f"With {first.sites} sites, {first.site.name} ended {first.speed_up:.2f} times as fast as {first.alone.name} "
-        f"alone: after {format_duration(_get_seconds(first.site))} instead of "
+        f"on one site: after {format_duration(_get_seconds(first.site))} instead of "
         f"{format_duration(_get_seconds(first.alone))}."
     ]
     if not all(pair.has_same_recipe for pair in pairs):

@@ -54,7 +54,6 @@ class Sample(NamedTuple):
     step_seconds: float
     latency: float
     bytes_per_second: float
-    work_scale: float = 1.0
 
 
 def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
@@ -86,6 +85,7 @@ class Review:
         self.conditions = conditions
         self._given = given
         self._samples = deque[Sample](maxlen=_MAX_SAMPLES)
+        self._work_scales = deque[float](maxlen=_REVIEW_SAMPLES)
         self.restart(conditions.sites, conditions.processes, conditions.all_processes)
 
     def restart(self, sites: int, processes: int, all_processes: int = 0) -> None:
@@ -96,6 +96,10 @@ class Review:
         self._sent = 0.0  # bytes in each round before the last decision
         self._hidden_latency = 0.0
         self._samples.clear()
+
+    def add_work(self, seconds: float, current: Choice) -> None:
+        """Take the processor time of a round with the `current` choice."""
+        self._work_scales.append(seconds / predict_work(self.conditions._replace(work_scale=1.0), current))
 
     def add(self, sample: Sample, current: Choice) -> Choice | None:
         """Take the `sample` of a round with the `current` choice. Return the choice to make now, if any."""
@@ -130,7 +134,8 @@ class Review:
             if sent > _SMALLER * self._sent:
                 hidden = min(hidden, self._hidden_latency)
             median = median._replace(latency=median.latency + hidden, bytes_per_second=sent / (sending - hidden))
-        return self.conditions._replace(**median._asdict())
+        work_scale = statistics.median_low(self._work_scales or [self.conditions.work_scale])
+        return self.conditions._replace(work_scale=work_scale, **median._asdict())
 
     def _decide(self, samples: Sequence[Sample], current: Choice, least_gain: float) -> Choice | None:
         self.conditions = self._summarize(samples, current)
@@ -206,8 +211,7 @@ class Tuner(Chooser):
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
-            assumed = predict_work(self._review.conditions._replace(work_scale=1.0), self.choice)
-            sample = sample._replace(work_scale=work / assumed)
+            self._review.add_work(work, self.choice)
         return self._review.add(sample, self.choice) if sample else None
 
     def _parse(self, text: str) -> Choice:
