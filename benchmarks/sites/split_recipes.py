@@ -6,6 +6,8 @@ Four recipes train a small transformer for 300 steps, and one a convolutional ne
 site, on two simulated workers that average every fourth step, and on two real sites on loopback. Those have the
 settings that `auto` chooses in `time_to_loss.py`, since their own steps are too short to gain time. The figures are
 medians over the seeds, each of which is compared with itself.
+
+Without a warm-up, one site learns best at a rate of 0.0035, and ends 7% higher at 0.007 and 22% higher at 0.01.
 """
 
 import argparse
@@ -28,10 +30,10 @@ from harness.sites import Hosts, open_hosts, wait_until
 
 _TEXT = {"max_steps": 300, "batch_size": 32, "schedule": "wsd", "warm_up_steps": 15, "clip_norm": 1}
 RECIPES: dict[str, dict[str, Any]] = {
-    "AdamW at its best rate": _TEXT | {"optimizer": "adamw", "learning_rate": 0.014},
-    "AdamW at a quarter of that": _TEXT | {"optimizer": "adamw", "learning_rate": 0.0035},
+    "AdamW at its best rate": _TEXT | {"optimizer": "adamw", "learning_rate": 0.0035},
+    "AdamW at a quarter of that": _TEXT | {"optimizer": "adamw", "learning_rate": 0.000875},
     "AdamW at the edge, no warm-up or clipping": _TEXT
-    | {"optimizer": "adamw", "learning_rate": 0.02, "warm_up_steps": 0, "clip_norm": float("inf")},
+    | {"optimizer": "adamw", "learning_rate": 0.005, "warm_up_steps": 0, "clip_norm": float("inf")},
     "Muon at its best rate": _TEXT | {"optimizer": "muon", "learning_rate": 0.02},
     "CNN with batch norm, SGD": {"max_steps": 300, "batch_size": 64, "schedule": "cosine"}
     | {"optimizer": "sgd", "learning_rate": 0.05, "momentum": 0.9},
@@ -50,7 +52,7 @@ def make_cnn(seed: int) -> nn.Module:
 def train(name: str, seed: int, **placement: Any) -> float:
     options = RECIPES[name] | {"seed": seed, "threads": 1, "progress": False} | placement
     if name.startswith("CNN"):
-        return anabranch.fit(make_cnn(seed), "mnist", **options).test_loss
+        return anabranch.fit(make_cnn(seed), "mnist", loss=nn.CrossEntropyLoss(), **options).test_loss
     held_out = sample_held_out(Run(SMALL_MODEL, 0, "", "", 0, "", 0)).flatten().numpy()
     return anabranch.fit(SMALL_MODEL, load_text("train").numpy(), test=held_out, **options).test_loss
 

@@ -11,7 +11,7 @@ with AdamW on two. They rank settings, and promise no speed-up: a batch that is 
 `benchmarks/sites/auto_rule.py` compares the result with settings found by hand.
 
 If the sites split each batch, their steps are up to M times as short, and they need 1 + (M - 1) x times as many for the
-same loss. That x has constants of its own, fitted to runs of 300 steps on two, four and eight sites with Muon and
+same loss. That x has constants of its own, fitted to runs of about 300 steps on two, four and eight sites with Muon and
 AdamW. Two sites waste next to nothing up to a period of four steps, and more sites only up to a shorter one.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
@@ -58,9 +58,9 @@ WASTE_OF_BATCH = _BATCH_ODDS / (1 + _BATCH_ODDS)
 _ADAM_BATCH_WASTE = 0.25  # In a short run, Adam gains less from a larger batch than Muon, also with allreduce.
 _SPLIT_FITTED_STEPS = 300
 _SPLIT_LEAST_WASTE = 0.02
-_SPLIT_WASTE_PER_STEP = 0.01  # of the period, beyond the free steps
+_SPLIT_WASTE_PER_STEP = 0.01  # of the period beyond the free steps, for two sites
 _SPLIT_FREE_STEPS = 8  # over the number of sites
-_SPLIT_SIGN_WASTE = {"muon": 0.06}  # of one bit per value, beside the longer period that its residual amounts to
+_SPLIT_SIGN_WASTE = {"muon": 0.03}  # of one bit per value, beside the longer period that its residual amounts to
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
 _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
@@ -226,7 +226,7 @@ def predict_waste(conditions: Conditions, choice: Choice) -> float:
     is_coarse = _count_bytes_per_value(choice.compress) < 0.5
     if is_coarse:
         # Much of an update waits in the residual for a round, and a run of few rounds never makes up for that.
-        period = 2 * period + (0 if conditions.sites == 2 else 2)
+        period = 2 * period + (0 if conditions.sites == 2 or conditions.is_split else 2)
         waste += 0.01 + 7 * min(1, max(0, choice.every - _FADING_STEPS) / (conditions.steps or _ASSUMED_STEPS))
     if conditions.is_split:
         waste -= _predict_delay_waste(
@@ -243,8 +243,9 @@ def _predict_split_waste(conditions: Conditions, period: int) -> float:
     steps = min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
     scaled = period * math.sqrt(_SPLIT_FITTED_STEPS / steps)
     # Among the periods that are free, the shortest is still the safest.
-    costly = max(scaled / 10, scaled - _SPLIT_FREE_STEPS / max(2, conditions.sites))
-    return _SPLIT_LEAST_WASTE + _SPLIT_WASTE_PER_STEP * costly
+    sites = max(2, conditions.sites)
+    costly = max(scaled / 10, scaled - _SPLIT_FREE_STEPS / sites)
+    return _SPLIT_LEAST_WASTE + _SPLIT_WASTE_PER_STEP * math.sqrt(sites / 2) * costly
 
 
 def _predict_delay_waste(conditions: Conditions, choice: Choice) -> float:
