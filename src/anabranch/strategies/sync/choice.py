@@ -12,7 +12,7 @@ with AdamW on two. They rank settings, and promise no speed-up: a batch that is 
 
 If the sites split each batch, their steps are up to M times as short, and they need 1 + (M - 1) x times as many for the
 same loss. That x has constants of its own, fitted to runs of about 300 steps on two, four and eight sites with Muon and
-AdamW. Two sites waste next to nothing up to a period of four steps, and more sites only up to a shorter one.
+AdamW. Two sites waste little up to a period of four steps, and more sites only up to a shorter one.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
@@ -58,8 +58,8 @@ WASTE_OF_BATCH = _BATCH_ODDS / (1 + _BATCH_ODDS)
 _ADAM_BATCH_WASTE = 0.25  # In a short run, Adam gains less from a larger batch than Muon, also with allreduce.
 _SPLIT_FITTED_STEPS = 300
 _SPLIT_LEAST_WASTE = 0.02
-_SPLIT_WASTE_PER_STEP = 0.01  # of the period beyond the free steps, for two sites
-_SPLIT_FREE_STEPS = 8  # over the number of sites
+_SPLIT_WASTE_PER_STEP = 0.01  # of the period, for two sites
+_SPLIT_CHEAP_STEPS = 8  # Over the number of sites, this many steps of a period waste only half as much.
 _SPLIT_SIGN_WASTE = {"muon": 0.03}  # of one bit per value, beside the longer period that its residual amounts to
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
@@ -242,9 +242,8 @@ def _predict_split_waste(conditions: Conditions, period: int) -> float:
     """Return the part of the waste of split batches that is due to the `period`."""
     steps = min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
     scaled = period * math.sqrt(_SPLIT_FITTED_STEPS / steps)
-    # Among the periods that are free, the shortest is still the safest.
     sites = max(2, conditions.sites)
-    costly = max(scaled / 10, scaled - _SPLIT_FREE_STEPS / sites)
+    costly = scaled - min(scaled, _SPLIT_CHEAP_STEPS / sites) / 2
     return _SPLIT_LEAST_WASTE + _SPLIT_WASTE_PER_STEP * math.sqrt(sites / 2) * costly
 
 
