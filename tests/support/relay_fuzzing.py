@@ -43,7 +43,7 @@ def draw_message(rng, job, site):
                 "kind": "arrive",
                 "attempt": job.attempt,
                 "site": site,
-                "arrival": [4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0],
+                "arrival": [4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0, 7, 1.5, 0.01],
                 "choice": rng.choice([None, "{", '{"every": 2}']),
             }
         ]
@@ -67,9 +67,11 @@ def draw_message(rng, job, site):
         {"kind": "answer", "site": site, "topic": "t", "step": 4, "values": {"loss": "nan"}},
         {"kind": "close", "topic": "t"},
         {"kind": "resume", "attempt": job.attempt},
+        {"kind": "decide", "job_id": job.position.job_id, "splits": True},
     ]
     status = {"time": rng.random(), "timeout": 10.0, "step": 3, "loss": 2.5, "round_loss": [job.position.round, 2.0]}
     status |= {"waits": True, "missing": 0, "tokens_per_second": 9.0, "link_bytes_per_second": 1e6, "settings": "h"}
+    status |= {"gain": [30.0, 12.5, "<a>", False]}
     messages = [{"type": "event", "event": event | {"id": f"{rng.getrandbits(32):x}"}, "size": 1} for event in events]
     messages += [{"type": "beat", "status": status}] * 4 + [
         {"type": "settings", "protocol": PROTOCOL, "digest": "h", "text": "{}"}
