@@ -203,11 +203,12 @@ class SplitWatch(anabranch.Callback):
         self.shared.phases[self.number], self.shared.steps[self.number] = TRAINING, step.index + 1
         time.sleep(step.examples * (0.003 if self.number == 0 else 0.001))
         group = self.get_group()
-        if self.logged != (identity := group.membership.position.history):
+        ends_round = (step.index + 1) % 2 == 0  # In the other steps, a round may be committed and not yet merged.
+        if ends_round and self.logged != (identity := group.membership.position.history):
             self.logged = identity
             weights = group.get_common_weights()
             self.write({"kind": "weights", "id": identity, "crc": zlib.crc32(weights.numpy()), "at": project(weights)})
-        self.shared.phases[self.number] = SYNCHRONIZING if (step.index + 1) % 2 == 0 else TRAINING
+        self.shared.phases[self.number] = SYNCHRONIZING if ends_round else TRAINING
 
     def on_epoch(self, epoch: Any) -> bool:
         return bool(epoch.steps >= self.shared.limit)
@@ -531,7 +532,7 @@ def check_shares(log: list[dict[str, Any]], rounds: dict[int, dict[str, Any]]) -
         for entry in rounds.values()
         if (parent := rounds.get(entry["parent"]))
         and parent["members"] == entry["members"]
-        and not (entry["dropped"] or any(parent["time"] - TIMEOUT < start < entry["time"] for start in starts))
+        and not (entry["dropped"] or any(parent["time"] < start < entry["time"] for start in starts))
     ]
     counts = {entry["round"]: [work[1] for work in entry["work"].values()] for entry in steady}
     problems = [f"The shares of round {key} are {x}." for key, x in counts.items() if sum(x) != SPLIT_BATCH]
