@@ -312,13 +312,15 @@ class Controller:
 
     def run(self, faults: int) -> None:
         """Inject the faults, let the job recover, and have it finish."""
+        if self.spec.is_split:  # A job whose sites all die before their first checkpoints must wait, by design.
+            self._wait(lambda: self.shared.steps.min() > 20 * EVERY, HANG_SECONDS)
         while self.faults.total() < faults and not self.problems:
             if not self._repairs or self.rng.random() < 0.6:
                 self._await_progress(everyone=not self.faults)
             self._strike()
             self._wait(lambda: False, self.rng.uniform(0, 0.6))
         if self._await_progress(everyone=True):
-            self.shared.limit.fill_(int(self.shared.steps.max()) + 10 * EVERY + 1)
+            self.shared.limit.fill_(int(self.shared.steps.max()) + (40 if self.spec.is_split else 10) * EVERY + 1)
             if not self._wait(lambda: len(self._finished) == SITES, HANG_SECONDS):
                 self.problems.append("The job did not finish.")
 
