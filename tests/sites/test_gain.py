@@ -117,3 +117,8 @@ def test_site_that_makes_the_job_slower_is_told_once_within_a_minute(site, steps
     meter, _ = measure(site, steps, waits)
     text = meter.take_warning()
     assert (warning in text, bool(text), meter.take_warning()) == (True, bool(warning), "")
+
+
+def test_two_sites_are_never_said_to_be_more_than_twice_as_fast():
+    meter, _ = measure("a", {"a": (12, 1.0), "b": (12, 1.0)}, [-0.2] * 9, fixed=0)
+    assert meter.total.speed_up == pytest.approx(2)

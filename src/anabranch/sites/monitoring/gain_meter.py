@@ -61,7 +61,10 @@ class GainMeter:
         seconds = now - previous[1]
         work = own.work_seconds if steps > _ROUNDS_IN_STEPS else 0.0
         cost = min(seconds, steps * own.step_seconds + waited - previous[2] + work)
-        saved = steps * costs[fastest].predict(batch) - cost
+        alone = costs[fastest].predict(batch)
+        # The medians of the steps lag behind a machine that becomes faster.
+        best_speed_up = alone / predict_balanced_step(batch, list(costs.values()))
+        saved = min(steps * alone - cost, (best_speed_up - 1) * seconds)
         gain = Gain(round(seconds, 4), round(saved, 4), get_name(fastest), not costs[fastest].fixed)
         self._remember(gain)
         self._hindering_seconds = self._hindering_seconds + seconds if self._hinders(commit, costs, batch) else 0.0
