@@ -226,6 +226,11 @@ class Membership:
         return self.protocol.links.meter.read()
 
     @property
+    def background_seconds(self) -> float:
+        """The processor time that this process's rounds have taken outside the training thread."""
+        return self.protocol.background_seconds
+
+    @property
     def is_sending(self) -> bool:
         """Whether this process sends the state or the rounds to a newcomer."""
         return self.protocol.transfer.is_sending

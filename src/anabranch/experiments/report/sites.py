@@ -59,7 +59,7 @@ def build_sites_section(runs: Sequence[Run], score: str, scores: Mapping[str, fl
     if not all(pair.has_same_recipe for pair in pairs):
         texts.append("Where the recipes differ, the runs have done different work, so compare their scores too.")
     if balance := describe_balance(first.site.membership, "examples"):
-        texts.append(f"By the site's own estimate for the rounds with other sites: {balance}")
+        texts.append(f"{balance} That is the site's own estimate, for its rounds with other sites.")
     headers = ("run", "sites", "compared with", "recipe", "ends sooner by", "time saved", score, f"{score} alone")
     rows = tuple(_make_row(pair, scores) for pair in pairs)
     return Section("sites", "Sites against one alone", tuple(texts), (Table("Gain from the sites", headers, rows),))

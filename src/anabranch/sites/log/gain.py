@@ -26,7 +26,9 @@ class Gain(NamedTuple):
 
 def add_gains(gains: Iterable[Gain]) -> Gain:
     """Return the sum of the `gains`, which is compared with the fastest site of the last."""
-    seconds = saved = bound_seconds = 0.0
+    seconds = 0.0
+    saved = 0.0
+    bound_seconds = 0.0
     fastest = ""
     for gain in gains:
         seconds += gain.seconds

@@ -46,7 +46,8 @@ class GainMeter:
         if list(commit.arrivals) != self._members:  # That round has waited for a failure to show, or for a newcomer.
             self._members = list(commit.arrivals)
             self._recent.clear()
-            self._recent_seconds = self._hindering_seconds = 0.0
+            self._recent_seconds = 0.0
+            self._hindering_seconds = 0.0
             return None
         own = commit.arrivals[self._site]
         costs = fit_costs(commit.arrivals)

@@ -178,7 +178,7 @@ class ElasticGroup:
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
         share = getattr(task.shard, "share", None)  # A user's own loop has no real shard.
         self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
-        self._work = RoundWork(lambda: self.membership.protocol.background_seconds)
+        self._work = RoundWork(lambda: self.membership.background_seconds)
         self._factor = RateFactor()
         if share:
             task.keep("rate factor", self._factor.state, scope="replicated")
