@@ -34,7 +34,7 @@ RECIPES: dict[str, dict[str, Any]] = {
     "AdamW at a quarter of that": _TEXT | {"optimizer": "adamw", "learning_rate": 0.000875},
     "AdamW at the edge, no warm-up or clipping": _TEXT
     | {"optimizer": "adamw", "learning_rate": 0.005, "warm_up_steps": 0, "clip_norm": float("inf")},
-    "Muon at its best rate": _TEXT | {"optimizer": "muon", "learning_rate": 0.02},
+    "Muon": _TEXT | {"optimizer": "muon", "learning_rate": 0.02},
     "CNN with batch norm, SGD": {"max_steps": 300, "batch_size": 64, "schedule": "cosine"}
     | {"optimizer": "sgd", "learning_rate": 0.05, "momentum": 0.9},
 }
