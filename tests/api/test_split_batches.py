@@ -252,7 +252,7 @@ def test_site_with_the_same_examples_and_no_batch_makes_the_job_split_for_good(r
         ("1/2", {}, 20, "a part of the data"),
     ],
 )
-def test_any_other_site_adds_its_batch_and_both_hear_of_the_option(name, options, batch, reason, relay, capfd):
+def test_any_other_site_adds_its_batch_and_both_mention_the_option(name, options, batch, reason, relay, capfd):
     a, b = Site(), Site()
     finish(start_job(relay, {"a": a, name: b}, OPEN | {"progress": True}, None, progress=True, **options))
     assert (len(a.examples[0]), len(b.examples[0])) == (23, batch)

@@ -113,7 +113,7 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     ],
     ids=["slow link", "slow link at the fastest", "slow third site", "one stall"],
 )
-def test_site_that_makes_the_job_slower_is_told_once_within_a_minute(site, steps, waits, warning):
+def test_site_that_makes_the_job_slower_is_warned_once_within_a_minute(site, steps, waits, warning):
     meter, _ = measure(site, steps, waits)
     text = meter.take_warning()
     assert (warning in text, bool(text), meter.take_warning()) == (True, bool(warning), "")
