@@ -11,13 +11,13 @@ LEAST_GAIN = 1.05
 _MAX_PIECES = 32  # Each count is another shape, for which `torch.compile` may compile.
 
 
-def count_pieces(batch: int, takers: int, least: int = 1) -> int:
-    """Return the number of pieces, of at `least` so many examples, in which that many `takers` divide a `batch`."""
-    return max(1, batch // max(least, math.ceil(batch / max(_MAX_PIECES, 2 * takers))))
+def count_pieces(batch: int, workers: int, least: int = 1) -> int:
+    """Return the number of pieces into which the `workers` divide a `batch`. Each has `least` examples or more."""
+    return max(1, batch // max(least, math.ceil(batch / max(_MAX_PIECES, 2 * workers))))
 
 
 def divide_by_speeds(examples: int, speeds: Sequence[float], pieces: int | None = None) -> list[int]:
-    """Return the counts of the `examples` with which the last of those with these `speeds` ends soonest.
+    """Divide the `examples` among workers with these `speeds`, so that the slowest ends as soon as possible.
 
     Each gets a whole number of nearly equal `pieces`, and at least one while there are any. Default: single examples.
 

@@ -21,7 +21,7 @@ class Pair(NamedTuple):
 
     @property
     def speed_up(self) -> float:
-        """How many times as fast the site has ended."""
+        """The time of the run alone, divided by that of the site."""
         return _get_seconds(self.alone) / _get_seconds(self.site)
 
     @property

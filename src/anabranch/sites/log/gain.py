@@ -20,7 +20,7 @@ class Gain(NamedTuple):
 
     @property
     def speed_up(self) -> float:
-        """How many times as fast the sites were."""
+        """The speed-up of the sites over the fastest one alone."""
         return max(0.0, 1 + self.saved / self.seconds) if self.seconds else 1.0
 
 

@@ -35,11 +35,11 @@ class StepCost(NamedTuple):
 
 def fit_costs(arrivals: Mapping[str, Arrival]) -> dict[str, StepCost]:
     """Return the cost of each site that has timed its present count. One that lacks k takes that of the others."""
-    usual = statistics.fmean([x.fixed_examples for x in arrivals.values() if x.fixed_examples > 0] or [0.0])
+    mean_fixed = statistics.fmean([x.fixed_examples for x in arrivals.values() if x.fixed_examples > 0] or [0.0])
     costs = {}
     for site, arrival in arrivals.items():
         if arrival.batch >= 1 and arrival.step_seconds > 0:
-            fixed = arrival.fixed_examples if arrival.fixed_examples > 0 else usual
+            fixed = arrival.fixed_examples if arrival.fixed_examples > 0 else mean_fixed
             costs[site] = StepCost(arrival.step_seconds / (fixed + arrival.batch), fixed)
     return costs
 

@@ -19,7 +19,7 @@ class RoundWork:
 
     @contextmanager
     def counting(self, *, is_counted: bool = True) -> Iterator[None]:
-        """Count the calling thread's time within the context, or leave it out unless it `is_counted`."""
+        """Count the calling thread's time within the context. With `is_counted=False`, leave that time out."""
         was_counted = self._switch(is_counted=is_counted)
         try:
             yield
