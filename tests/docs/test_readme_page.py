@@ -11,7 +11,8 @@ from markdown_pages import blocks, read
 from packaging.specifiers import SpecifierSet
 from running import Ran
 from shown_output import assert_shown, pair_outputs
-from site_threads import RelayCoordinator
+from site_threads import RelayCoordinator, start
+from time_limits import scale_timeout
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
@@ -35,19 +36,30 @@ def test_readme_is_short_and_begins_with_the_chart_the_install_and_test_commands
     ]
 
 
-def test_changed_loop_learns_through_a_relay(tmp_path) -> None:
+@pytest.mark.filterwarnings("ignore:.*alone would probably finish sooner")
+def test_changed_loop_keeps_its_epochs_at_two_unequal_sites(tmp_path) -> None:
     code = "\n".join(line[1:] for line in blocks(PAGE, "diff")[0].text.splitlines() if not line.startswith("-"))
-    model, x = torch.nn.Linear(20, 1), torch.randn(400, 20)
     relay = RelayCoordinator(tmp_path)
-    names = {"anabranch": anabranch, "model": model, "loss_function": torch.nn.MSELoss()}
-    names["optimizer"] = torch.optim.AdamW(model.parameters(), lr=0.01)
-    names["loader"] = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=32, shuffle=True)
-    names["token"] = replace(relay.keys.invite("east"), address=relay.address).reveal()
-    try:
+
+    def run(name, rows):
+        model, x = torch.nn.Linear(20, 1), torch.randn(rows, 20)
+        names = {"anabranch": anabranch, "model": model, "loss_function": torch.nn.MSELoss()}
+        names["optimizer"] = torch.optim.SGD(model.parameters(), lr=0.05)
+        names["scheduler"] = torch.optim.lr_scheduler.StepLR(names["optimizer"], 1, 0.9)
+        names["loader"] = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=32, shuffle=True)
+        names["token"] = replace(relay.keys.invite(name), address=relay.address).reveal()
+        epochs = []
+        model.register_forward_hook(lambda *_: epochs.append(names["scheduler"].last_epoch))
         exec(code, names)
+        assert epochs == sorted(list(range(10)) * 12)
+        return model.weight
+
+    try:
+        east, west = (each.result(scale_timeout(90)) for each in [start(run, "east", 384), start(run, "west", 256)])
     finally:
         relay.stop()
-    assert (model.weight - 1).abs().max() < 0.1
+    assert torch.equal(east, west)
+    assert (east - 1).abs().max() < 0.1
 
 
 def test_first_command_prints_the_test_error_and_creates_a_run_directory(ran: Ran) -> None:

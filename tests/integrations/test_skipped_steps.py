@@ -84,17 +84,21 @@ def run_fit(site, folder, strategy=STRATEGY, **options):
     return model
 
 
-def run_batches(site, folder, strategy=STRATEGY, after_step=lambda _: None, **options):
+def run_batches(site, folder, strategy=STRATEGY, after_step=lambda _: None, method="batches", **options):
     model = Model()
     optimizer, scheduler = model.make_both()
     with anabranch.spread(model, optimizer, strategy, steps=STEPS, scheduler=scheduler, **site, **options) as replica:
-        for x in replica.batches(DataLoader(ROWS, shuffle=True)):
+        for x in getattr(replica, method)(DataLoader(ROWS, shuffle=True)):
             optimizer.zero_grad()
             model.compute_loss(x).backward()
             optimizer.step()
             scheduler.step()
             after_step(replica)
     return model
+
+
+def run_prepared(site, folder):
+    return run_batches(site, folder, method="prepare")
 
 
 def run_trainer(site, folder, strategy=STRATEGY, checkpoint=None, callbacks=(), **options):
@@ -202,6 +206,7 @@ def override_is_skipped(monkeypatch):
         (run_trainer, [0, 3, 6, 9], [3, 6, 9, 12]),
         (run_trainer_for_best_model, [0, 3, 6, 9], [3, 6, 9, 12]),
         (run_lightning, [0, 1, 2, 3], [3, 6, 9, 12]),
+        (run_prepared, [0, 3, 6, 9], []),
     ],
 )
 def test_loop_trains_in_every_third_step(run, batches, evaluations, skip, make_site, tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Literal
 
@@ -31,6 +32,7 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.simulation.cluster import Cluster
+from anabranch.sites import resolve_token, using_token
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
@@ -62,6 +64,7 @@ def fit(
     backend: World | None = None,
     allreduce: AllreduceMode = "auto",
     join: str | None = None,
+    token: str | None = None,
     token_file: str | Path | None = None,
     site: str | None = None,
     min_sites: int | None = None,
@@ -221,7 +224,8 @@ def fit(
         join: Address of `anabranch coordinator`, to train as one site of a job whose sites start separately, and may
             fail and join: "https://HOST:PORT", or "HOST:PORT" for one without keys. A site is one worker, which
             `parallelism="fsdp"` can shard. It adopts the job's options that it is not given, and the job's preparation
-            of the data. Default: the address in the token of `token_file`.
+            of the data. Default: the address in the token.
+        token: The text of this site's token, in place of `token_file`. The run does not store it.
         token_file: File with this site's token from `anabranch invite`, for an https:// address. Default: the token is
             in the environment variable ANABRANCH_TOKEN.
         site: Name of this site, which selects the order of its data. A name such as "0/3" reads only part 0 of 3.
@@ -431,7 +435,10 @@ def fit(
     )
     options = _storable_options(options, inputs)
     observers = collect_callbacks(callbacks, on_epoch)
-    with using_python_option_names(FIT), default_modes(device):
+    with using_python_option_names(FIT), default_modes(device), ExitStack() as undo:
+        if token is not None:
+            options["join"], token = resolve_token(join, token, token_file)
+            undo.enter_context(using_token(token))
         config, inputs = configure_fit(inputs, strategy, options)
         return execute_fit(
             config,

@@ -21,6 +21,7 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.ddp_sites import DDPSite, connect_all_sites, describe_sites, find_site
 from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.integrations.spread.connection import open_spread_session
+from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
@@ -141,7 +142,8 @@ class Attachment:
                 options.setdefault("broadcast_buffers", all(part.broadcast_buffers for part in wrappers))
                 if options.get("examples") is not None:  # the ranks of a site must give it the same weight
                     options["examples"] = self.site.add(options["examples"])
-            self.replica = spread(module, optimizers, settings.strategy, **options)
+            trained = _with_other_parameters(module, wrapper, self._optimizers)
+            self.replica = spread(trained, optimizers, settings.strategy, **options)
             self.undo = undo.pop_all()
             self.is_active = True
         self._is_group = bool(self.site) or (self.is_site and size > 1)
@@ -249,7 +251,10 @@ class Attachment:
             if self.site:
                 self.site.share_buffers()
             state = {name: x.cpu() for name, x in self.replica.state_dict().items()} if keep_state else None
-            self.replica.finish()
+            if self.is_site:  # It stays connected, to share what the trainer's last hooks change.
+                self.end_training()
+            else:
+                self.replica.finish()
             if self.site:
                 self.site.share_module(self._module)
             self._final_state = state
@@ -267,12 +272,17 @@ class Attachment:
             self._undo_last.close()
             self.finish(keep_state=keep_state)
             checksums = self._compute_checksums() if self._has_local_weights else None
-            yield
+            with self.replica:
+                yield
             if checksums is not None:
                 with self.connect() as comm:
                     self._share_final_weights(comm, has_changed=checksums != self._compute_checksums())
 
         self.wrap(owner, name, finishing, self._undo_last)
+
+    def end_training(self) -> None:
+        """Run the last round of a site, and stay connected. Collective."""
+        get_progress(self.replica).end_training()
 
     def _share_final_weights(self, comm: Communicator, *, has_changed: bool) -> None:
         if len(set(all_gather_object(comm, has_changed))) > 1:
@@ -297,10 +307,9 @@ class Attachment:
     def abort(self, error: BaseException) -> None:
         """Detach from the trainer, and report `error` to the other ranks."""
         self._undo_last.close()
-        if self.is_active:
-            self.is_active = False
-            with self.undo:
-                self.replica.__exit__(type(error), error, error.__traceback__)
+        self.is_active = False
+        with self.undo:
+            self.replica.__exit__(type(error), error, error.__traceback__)
 
     @property
     def has_state(self) -> bool:
@@ -426,6 +435,16 @@ class Attachment:
         return [compute_checksum(parameter) for parameter in self._parameters]
 
 
+def _with_other_parameters(module: nn.Module, wrapper: nn.Module, optimizers: Sequence[Any]) -> nn.Module:
+    """Return `module`, or if the `optimizers` also train parameters outside it, as of a loss, a module with all."""
+    known = {id(p) for p in module.parameters()}
+    trained = (p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
+    others = [p for p in trained if p.requires_grad and id(p) not in known]
+    if not all(isinstance(p, nn.Parameter) for p in others):
+        raise UsageError("The optimizer trains a plain tensor outside the model. Make it a torch.nn.Parameter.")
+    return nn.ModuleDict({"model": wrapper, "others": nn.ParameterList(others)}) if others else module
+
+
 def read_header(content: bytes | None) -> dict[str, Any]:
     """Return the header of what `Attachment.serialize` has returned, or {} if that is missing or damaged."""
     try:
@@ -437,9 +456,10 @@ def read_header(content: bytes | None) -> dict[str, Any]:
 def names_sites(options: Mapping[str, Any]) -> bool:
     """Return whether the keyword arguments `options` for `spread` ask for fault-tolerant training.
 
-    They do if they set `store`, `join`, `token` or `survive`.
+    They do if they set `store`, `join`, `token`, `token_file` or `survive`.
     """
-    return any(options.get(name) is not None for name in ("store", "join", "token")) or bool(options.get("survive"))
+    names = ("store", "join", "token", "token_file")
+    return any(options.get(name) is not None for name in names) or bool(options.get("survive"))
 
 
 def _find_site_group(

@@ -122,6 +122,21 @@ def is_creating_state(optimizer: Optimizer) -> bool:
     return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))
 
 
+def allow_scheduler_step(optimizer: Any) -> None:
+    """Keep torch from warning that a scheduler steps before `optimizer` has, as it does after an empty epoch."""
+    optimizer._opt_called = True
+
+
+def is_shuffled_stream(dataset: object) -> bool:
+    """Return whether `dataset` is a stream of `datasets` that shuffles. Nothing public tells that."""
+
+    def is_random(stage: Any) -> bool:
+        sources = [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
+        return "Shuffled" in type(stage).__name__ or any(is_random(each) for each in sources if each is not None)
+
+    return is_random(getattr(dataset, "_ex_iterable", None))
+
+
 # The Trainer of transformers has no events before these methods, and none with which a callback can skip an epoch.
 
 LOG_SAVE_EVALUATE = "_maybe_log_save_evaluate"

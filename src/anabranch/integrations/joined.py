@@ -55,12 +55,14 @@ class JoinedTrainer:
             earlier_options=self._header.get("options") or {},
             earlier_sites=self._stored.get("sites", {}),
             is_new=not self._header,
+            changed=self._stored.get("changed", ()),
         )
 
     def describe(self) -> dict[str, Any]:
         """Return the entry "job" of a checkpoint's header."""
         length = {"own": list(self.own), "length": [self.steps, self.epoch_steps]}
-        return length | {"reorders": self._reorders, "sites": self._progress.describe_sites()}
+        sites = {"sites": self._progress.describe_sites(), "changed": self._progress.list_changed_parameters()}
+        return length | {"reorders": self._reorders, **sites}
 
     def enter(self, replica: Spread) -> None:
         """Agree on the length, now that `replica` has the state with which it will train. Collective."""
@@ -81,10 +83,12 @@ class JoinedTrainer:
             )
         elif self.steps > own.steps and self._workers.process == 0:
             announce(f"The job takes {steps:,} steps instead of this site's {own.steps:,}, so it repeats its data.")
+        self._progress.compares_rates = self.steps == own.steps  # A stretched schedule moves in coarse steps.
         self._progress.set_length(self.steps, self.epoch_steps)
 
-    def make_shufflers(self, loaders: Iterable[object], undo: ExitStack, seed: int) -> list[Shuffler]:
+    def make_shufflers(self, loaders: Iterable[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""
+        seed = self._progress.seed if seed is None else seed
         shufflers = [Shuffler(loader, self._workers, undo, seed) for loader in loaders if self._reorders]
         if self._workers.process == 0 and not all(shuffler.can_shuffle for shuffler in shufflers):
             announce(FIXED_ORDER)
@@ -114,8 +118,8 @@ class JoinedTrainer:
         self._progress.settle()
 
     def average(self, metrics: Mapping[str, float], examples: float) -> dict[str, float]:
-        """Return the means of the `metrics` over the examples of all sites. Collective."""
-        return self._workers.average(self._progress.steps, metrics, examples)
+        """Return the means of the `metrics` over the examples of all sites, or else over the sites. Collective."""
+        return self._workers.average(self._progress.steps, metrics, examples, may_lack_weights=True)
 
     def gather(self, kind: str, values: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the `values` of each site, by its name. Collective."""

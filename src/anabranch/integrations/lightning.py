@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -95,6 +96,10 @@ class SpreadCallback(Callback):
             batch = getattr(trainer.train_dataloader, "batch_size", None)
             examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
             settings = settings.with_defaults(steps=job.make_plan(), examples_per_step=examples)
+            averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
+            if averages:
+                averages += settings.options.get("averages") or ()
+                settings = replace(settings, options={**settings.options, "averages": averages})
         steps = trainer.num_training_batches / trainer.accumulate_grad_batches
         attachment = Attachment(
             settings,
@@ -189,6 +194,8 @@ def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator
 
 @contextmanager
 def _loading_average(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    if attachment.is_site and attachment.is_active:  # The remaining epoch only measures the batch-norm statistics.
+        attachment.end_training()
     with _averaging_afterwards(attachment, module):
         yield
     module.load_state_dict(module.state_dict())  # so that the strategy does not take the change for an update

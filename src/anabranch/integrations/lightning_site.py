@@ -10,7 +10,6 @@ from itertools import islice
 from typing import Any
 from warnings import catch_warnings
 
-import torch
 from lightning.pytorch.utilities.data import sized_len
 
 from anabranch.errors import UsageError
@@ -94,7 +93,7 @@ class LightningSite:
         is_fresh = loaders is not self._loaders
         self._loaders = loaders
         if is_fresh:
-            self._shufflers = self._job.make_shufflers(loaders.flattened, self._attachment.undo, torch.initial_seed())
+            self._shufflers = self._job.make_shufflers(loaders.flattened, self._attachment.undo)
         for shuffler in self._shufflers:
             shuffler.shuffle(trainer.global_step)
         if not is_fresh:

@@ -294,7 +294,7 @@ class TrainerSite:
 
     def _count_examples(self, evaluate: Any, *args: Any, **kwargs: Any) -> Any:
         output = evaluate(*args, **kwargs)
-        self._examples = output.num_samples if self._is_evaluating else None
+        self._examples = (output.num_samples or 0) if self._is_evaluating else None
         return output
 
     def _log_means(self, log: Any, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:

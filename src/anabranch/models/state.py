@@ -83,7 +83,7 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
     return attribute in get_buffer_table(owner) or attribute == _EXTRA_STATE or not hasattr(owner, attribute)
 
 
-class _Baseline:
+class Baseline:
     """A record of a tensor's initial values, for detecting changes.
 
     A copy-on-write tensor cannot have changed while it shares its memory, so it is not read until that ends.
@@ -117,7 +117,7 @@ class ModuleState:
     def __init__(self, module: nn.Module, flats: Sequence[FlatParameters] = (), *, all_frozen: bool = False) -> None:
         self.module, self._flats, self.all_frozen = module, flats, all_frozen
         self._trained = {id(p): p.requires_grad for flat in flats for p in flat.parameters}
-        self._constants = {name: _Baseline(to_local(p)) for name, p in self._frozen_parameters() if not all_frozen}
+        self._constants = {name: Baseline(to_local(p)) for name, p in self._frozen_parameters() if not all_frozen}
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the module's state other than its trained weights, by name. Buffers are not copied."""

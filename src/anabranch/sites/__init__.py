@@ -77,6 +77,8 @@ if TYPE_CHECKING:
         find_token_address,
         is_relay_address,
         parse_relay_address,
+        resolve_token,
+        using_token,
     )
 
 __all__ = [
@@ -148,7 +150,9 @@ __all__ = [
     "parse_choice",
     "parse_relay_address",
     "read_gain",
+    "resolve_token",
     "shorten",
+    "using_token",
 ]
 
 export_lazily(
@@ -178,6 +182,6 @@ export_lazily(
         "find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay find_token_address is_relay_address "
-        "parse_relay_address",
+        "parse_relay_address resolve_token using_token",
     },
 )

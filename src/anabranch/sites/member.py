@@ -35,6 +35,7 @@ from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.monitoring.remarks import Remarks, list_dropped, list_rejected
 from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol.layout import Layout
+from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.polling import Answers
 from anabranch.sites.protocol.rounds import Committed, Proposal, RoundProtocol
 from anabranch.sites.protocol.state_transfer import Received
@@ -522,6 +523,23 @@ class Membership:
         """Return the test results of the sites that answer within some `seconds`. Only the first process calls this."""
         step = max(self.last.step if self.last else 0, self.protocol.client.status.step or 0)
         return self.protocol.polling.gather("test", step, values, seconds)
+
+    def exchange_after_end(self, exchange: Callable[[Mesh], T]) -> T | None:
+        """Return the result of `exchange` between all sites that have closed the job, or None if a link fails."""
+        result: T | None = self._await(partial(self.protocol.exchange_after_end, exchange))
+        return None if self.processes.any(result is None) else result
+
+    def report_generators(self, hashes: list[str]) -> None:
+        """Publish the `hashes` of the site's random number generators. Call it before the site enters."""
+        self.protocol.client.update_status(generators=hashes)
+
+    def list_older_generators(self) -> set[str]:
+        """Return the hashes that the older members have published, or if this site is none, all other sites."""
+        job = self.job or Job()
+        site = self.settings.site
+        others = [each for each in job.roster if get_name(each) != self.name]
+        older = job.members[: job.members.index(site)] if site in job.members else others
+        return {x for each in older for x in self.protocol.client.get_heartbeat(each).status.generators or ()}
 
     def agree_on_length(self) -> tuple[int, int]:
         """Return the steps of the job and of an epoch, as `Polling.agree_on_length` does."""

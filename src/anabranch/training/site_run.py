@@ -45,7 +45,7 @@ from anabranch.strategies.runtime.roles import list_stored_global_weights
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import project_values
-from anabranch.strategies.sync.elastic_group import ElasticGroup, TaskPlace, list_buffers
+from anabranch.strategies.sync.elastic_group import ElasticGroup, TaskPlace
 from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JOINT_ERRORS, make_joint
 from anabranch.strategies.sync.model_meaning import describe_meaning
@@ -55,6 +55,7 @@ from anabranch.strategies.sync.shared_settings import (
     describe_strategy,
     needs_equal_sites,
 )
+from anabranch.strategies.sync.site_state import SiteState
 from anabranch.training.callbacks.base import Callback, TokenRates
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.changes import follow_return
@@ -216,7 +217,7 @@ class SiteRun:
         with ExitStack() as undo:
             self._steps.batch = task.shard.batch_size
             sites = ElasticGroup(
-                membership, self._steps, partial(list_buffers, network), undo, len(task.shard), network
+                membership, self._steps, SiteState(network, membership.processes), undo, len(task.shard)
             )
             sites.place = self._find_place(number)
             sites.on_start = start

@@ -47,6 +47,12 @@ def reporting_replaced(*paths: Path) -> Iterator[None]:
         notice(f"Replaced the existing file {path}.")
 
 
+def forget_shown_notices() -> None:
+    """Let earlier notices appear again. `warnings` shows each once per process, and a notebook outlives many runs."""
+    with exclusive(warnings.catch_warnings()):  # Any change of the filters resets the records.
+        pass
+
+
 def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
     if (reported := _reported.get()) is not None:
@@ -58,7 +64,7 @@ def notice(message: str) -> None:
         level, frame = level + 1, frame.f_back
     with exclusive(contextlib.nullcontext()):  # another thread may be ignoring or recording warnings
         if frame.f_code.co_filename.startswith(_PACKAGE_DIR):
-            # A greenlet's stack has no user code, and a line of ours would look like the end of a traceback.
+            # A greenlet's stack has no user code, and a line of Anabranch's source would look like a traceback.
             warnings.warn_explicit(spell_options(message), Notice, "<anabranch>", 0, __name__, _shown)
         else:
             warnings.warn(spell_options(message), Notice, stacklevel=level)

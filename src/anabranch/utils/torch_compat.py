@@ -343,3 +343,18 @@ def supports_custom_attention(model: nn.Module) -> bool:
 def get_fingerprint(dataset: object) -> str | None:
     """Return the checksum that a Hugging Face dataset keeps of its rows, or None. Hashing them would read them all."""
     return getattr(dataset, "_fingerprint", None)
+
+
+def to_whole(x: Any) -> Tensor:
+    """Return all of the DTensor `x` in host memory. Collective over its mesh."""
+    whole: Tensor = x.detach().full_tensor()
+    return whole.cpu()
+
+
+def copy_whole(target: Any, values: Tensor) -> None:
+    """Copy `values` into `target`. If that is a DTensor, copy only this process's part, without communicating."""
+    if is_dtensor(target):
+        from torch.distributed.tensor import distribute_tensor
+
+        values = distribute_tensor(values, target.device_mesh, target.placements, src_data_rank=None)
+    to_local(target).detach().copy_(to_local(values))

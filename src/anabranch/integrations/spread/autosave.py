@@ -122,10 +122,10 @@ class Autosave:
             )
         return None
 
-    def save(self) -> None:
-        """Write a checkpoint."""
+    def save(self, snapshot: Snapshot | None = None) -> None:
+        """Write a checkpoint, by default of the present state."""
         began = time.monotonic()
-        header, content = self._collect()
+        header, content = snapshot or self._collect()
         self._number += 1
         header |= {"last_rank": self._last_rank}
         self._directory.write(self._number, self._workers.process, header, content)

@@ -1,7 +1,9 @@
 """An order of the data for each site and process, from loaders and samplers that know nothing of sites."""
 
-from collections.abc import Generator, Iterable, Iterator, Sequence, Sized
+import copy
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -10,6 +12,7 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from anabranch.errors import UsageError
+from anabranch.integrations.compat import is_shuffled_stream
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import derive_seed, generator
 from anabranch.utils.notices import notice
@@ -21,8 +24,10 @@ FIXED_ORDER = (
 )
 _LOADER_OPTIONS = (
     *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
-    "prefetch_factor",
+    *("prefetch_factor", "persistent_workers"),
 )
+END_OF_DATA = object()
+"""The mark that `BatchOrder.iter_batches` yields after each pass over the data."""
 
 
 class Shuffler:
@@ -36,14 +41,19 @@ class Shuffler:
         parts = [getattr(each, name, None) for each in self._samplers for name in ("rank", "process_index")]
         is_divided = workers.differ(sum(part for part in parts if isinstance(part, int)))
         self._parts = (workers.site_seed,) if is_divided else (workers.site_seed, workers.process_seed, seed)
-        self._seeds = [(x, name, getattr(x, name)) for x in self._samplers if (name := _find_seed_name(x))]
+        self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in _list_seed_names(x)]
         for entry in self._seeds:
             undo.callback(setattr, *entry)
+        self._streams = [each for each in _iter_datasets(loader) if workers.site_seed and is_shuffled_stream(each)]
+        for stream in self._streams:  # Only its epoch can change its seed, and a trainer sets that too.
+            undo.callback(type(stream).set_epoch, stream, stream.epoch)
+            undo.callback(vars(stream).pop, "set_epoch", None)
+            stream.set_epoch = partial(_set_shifted_epoch, stream, workers.site_seed)
 
     @property
     def can_shuffle(self) -> bool:
-        """Whether any of the samplers is random."""
-        return bool(self._seeds)
+        """Whether any of the samplers or streams is random."""
+        return bool(self._seeds or self._streams)
 
     def derive_seed(self, turn: int) -> int:
         """Return the seed of the pass with the number `turn`."""
@@ -56,6 +66,8 @@ class Shuffler:
                 sampler.generator = generator(self.derive_seed(turn))
             else:  # A sampler adds its epoch, and may pass the sum to NumPy.
                 setattr(sampler, name, derive_seed(original, self.derive_seed(turn)) % 2**31)
+        for stream in self._streams:
+            stream.set_epoch(turn)
 
     def set_epoch(self, turn: int) -> None:
         """Tell the samplers the number of the pass, as a loop would."""
@@ -64,51 +76,135 @@ class Shuffler:
                 sampler.set_epoch(turn)
 
 
+def _set_shifted_epoch(stream: Any, shift: int, epoch: int) -> None:
+    type(stream).set_epoch(stream, epoch + shift)
+
+
+def _iter_datasets(owner: object) -> Iterator[Any]:
+    yield owner
+    if (dataset := getattr(owner, "dataset", None)) is not None and dataset is not owner:
+        yield from _iter_datasets(dataset)
+
+
 def _iter_samplers(owner: object) -> Iterator[Any]:
-    for name in ("sampler", "batch_sampler"):
-        if (sampler := getattr(owner, name, None)) is not None and sampler is not owner:
+    samplers = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
+    for name, value in getattr(owner, "__dict__", {}).items():
+        if name.endswith("samplers") and isinstance(value, Sequence | Mapping):
+            samplers += value.values() if isinstance(value, Mapping) else value
+    for sampler in samplers:
+        if sampler is not None and sampler is not owner:
             yield sampler
             yield from _iter_samplers(sampler)
 
 
-def _find_seed_name(sampler: object) -> str:
-    """Return the attribute that decides the order of `sampler`, by the conventions of torch and Accelerate, or ""."""
+def _list_seed_names(sampler: object) -> list[str]:
+    """Return the attributes that decide the order of `sampler`, by the conventions of torch and Accelerate."""
     if not getattr(sampler, "shuffle", True):
-        return ""
-    for name in ("initial_seed", "seed"):
-        if isinstance(getattr(sampler, name, None), int):
-            return name
-    return "generator" if isinstance(getattr(sampler, "generator", ""), torch.Generator | None) else ""
+        return []
+    names = [name for name in ("initial_seed", "seed") if isinstance(getattr(sampler, name, None), int)][:1]
+    source = getattr(sampler, "generator", "")
+    # TRL's samplers have a seed, but read it only once.
+    if isinstance(source, torch.Generator) or (source is None and not names):
+        names.append("generator")
+    return names
 
 
-def iter_batches(loader: Iterable[Any], workers: Workers, seed: int, start: int) -> Generator[Any, None, None]:
-    """Yield the batches of endless passes over `loader`, without the first `start` of them. Collective."""
-    with ExitStack() as undo:
-        shuffler = Shuffler(loader, workers, undo, seed)
-        permutes = not workers.is_alone and (isinstance(loader, Sequence | Tensor) or _is_sequential(loader))
-        if workers.process == 0 and permutes:
-            announce("The loader does not shuffle, so batches() does, to give each worker an order of its own.")
-        elif workers.process == 0 and not (shuffler.can_shuffle or workers.is_alone):
+class _Rest:
+    """A batch sampler that yields its `batches` without the first `skipped`. Both change between passes."""
+
+    def __init__(self) -> None:
+        self.batches: Iterable[Any] = ()
+        self.skipped = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from islice(self.batches, self.skipped, None)
+
+
+class BatchOrder:
+    """The order in which one of the `workers` reads `loader`, given the job's `seed`. Construction is collective.
+
+    With `keep_order`, it is the loader's own. With `permutes_batches`, the batches of a sampler that has no seed are
+    taken in a random order.
+    """
+
+    def __init__(
+        self, loader: Any, workers: Workers, seed: int, *, keep_order: bool = False, permutes_batches: bool = False
+    ) -> None:
+        self._loader = loader
+        self._workers = workers
+        self._keep_order = keep_order
+        self._undo = ExitStack()
+        self._shuffler = Shuffler(loader, workers, self._undo, seed)
+        if keep_order:
+            self._undo.close()
+        self._needs_order = not (keep_order or workers.is_alone or self._shuffler.can_shuffle)
+        has_list = permutes_batches and _has_indices(loader) and find_length(loader) > 0
+        self._permutes = self._needs_order and (
+            has_list or isinstance(loader, Sequence | Tensor) or _is_sequential(loader)
+        )
+        self._rest = _Rest()
+        self._copy: DataLoader[Any] | None = None
+
+    def close(self) -> None:
+        """Give the samplers their own seeds back."""
+        self._undo.close()
+        self._copy = None
+
+    def report(self) -> None:
+        """Tell the user if the loader has no random order."""
+        if self._workers.process == 0 and self._permutes:
+            announce(
+                "The loader has no seeded order, so Anabranch shuffles it, to give each worker an order of its own. "
+                "replica.prepare(loader, keep_order=True) keeps a deliberate order."
+            )
+        elif self._workers.process == 0 and self._needs_order:
             notice(FIXED_ORDER)
-        length = _find_length(loader)
-        turn, skipped = divmod(start, length) if length else (0, start)
+
+    def iter_batches(self, turn: int, skipped: int) -> Iterator[Any]:
+        """Yield endless passes from that with the number `turn`, without the first `skipped` batches."""
+        shuffler = self._shuffler
         while True:
-            shuffler.shuffle(turn)
+            if not self._keep_order:
+                shuffler.shuffle(turn)
             shuffler.set_epoch(turn)
-            for owner in (loader, getattr(loader, "dataset", None)):
+            for owner in (self._loader, getattr(self._loader, "dataset", None)):
                 if set_epoch := getattr(owner, "set_epoch", None):
                     set_epoch(turn)
-            order = generator(shuffler.derive_seed(turn)) if permutes else None
-            rest, count = _arrange(loader, order, skipped)
-            for batch in _begin_pass(rest, derive_seed(shuffler.derive_seed(turn), workers.process_seed)):
+            rest, count = self._arrange(generator(shuffler.derive_seed(turn)), skipped)
+            for batch in _begin_pass(rest, derive_seed(shuffler.derive_seed(turn), self._workers.process_seed)):
                 count += 1
                 if count > skipped:
                     yield batch
             if not count:
                 problem = "has ended and cannot be repeated" if turn else "has no batches"
                 raise UsageError(f"The loader {problem}. Pass a DataLoader or a list with at least one batch.")
+            yield END_OF_DATA
             skipped = max(0, skipped - count)
             turn += 1
+
+    def _arrange(self, order: torch.Generator, skipped: int) -> tuple[Iterable[Any], int]:
+        """Return a pass over the loader, and how many of the `skipped` batches it leaves out without reading them."""
+        loader = self._loader
+
+        def permute(length: int) -> list[int]:
+            return torch.randperm(length, generator=order, device="cpu").tolist()
+
+        if self._permutes and isinstance(loader, Sequence | Tensor):
+            return (loader[index] for index in permute(len(loader))[skipped:]), skipped
+        if self._permutes and _is_sequential(loader):
+            self._rest.batches = BatchSampler(permute(len(loader.sampler)), loader.batch_size, loader.drop_last)
+        elif self._permutes:
+            batches = [copy.copy(indices) for indices in loader.batch_sampler]  # A sampler may reuse its list.
+            self._rest.batches = [batches[index] for index in permute(len(batches))]
+        elif (skipped or self._copy is not None) and _has_indices(loader) and find_length(loader):
+            self._rest.batches = loader.batch_sampler
+        else:
+            return loader, 0
+        self._rest.skipped = skipped
+        if self._copy is None:  # One copy serves all passes, so that persistent workers start once.
+            options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
+            self._copy = DataLoader(loader.dataset, batch_sampler=self._rest, **options)
+        return self._copy, skipped
 
 
 def _begin_pass(loader: Iterable[Any], seed: int) -> Iterator[Any]:
@@ -128,27 +224,17 @@ def _begin_pass(loader: Iterable[Any], seed: int) -> Iterator[Any]:
         source.generator = original
 
 
-def _arrange(loader: Any, order: torch.Generator | None, skipped: int) -> tuple[Iterable[Any], int]:
-    """Return a pass over `loader` in a random `order`, if any, and how many of the `skipped` batches it leaves out."""
-    if order is not None and isinstance(loader, Sequence | Tensor):
-        indices = torch.randperm(len(loader), generator=order, device="cpu").tolist()
-        return (loader[index] for index in indices[skipped:]), skipped
-    if order is not None:
-        indices = torch.randperm(len(loader.sampler), generator=order, device="cpu").tolist()
-        sampler = BatchSampler(indices, loader.batch_size, loader.drop_last)
-    elif skipped and type(loader) is DataLoader and loader.batch_sampler is not None and _find_length(loader.sampler):
-        sampler = loader.batch_sampler  # type: ignore[assignment]
-    else:
-        return loader, 0
-    options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
-    return DataLoader(loader.dataset, batch_sampler=islice(sampler, skipped, None), **options), skipped
+def _has_indices(loader: Any) -> bool:
+    """Return whether a copy of `loader` can take its batches of indices."""
+    return type(loader) is DataLoader and loader.batch_sampler is not None and find_length(loader.sampler) > 0
 
 
 def _is_sequential(loader: Any) -> bool:
     return type(loader) is DataLoader and type(loader.sampler) is SequentialSampler and bool(loader.batch_size)
 
 
-def _find_length(loader: object) -> int:
+def find_length(loader: object) -> int:
+    """Return the length of `loader`, or 0 if it has none."""
     try:
         return len(loader) if isinstance(loader, Sized) else 0
     except TypeError:  # a DataLoader of a stream

@@ -1,5 +1,6 @@
 """The content of the checkpoints that `spread` writes with `out`, and the resumption of a loop from one."""
 
+import copy
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from anabranch.backup import format_job
+from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import CheckpointError
 from anabranch.integrations.spread.arguments import list_options
 from anabranch.integrations.spread.autosave import (
@@ -25,8 +27,9 @@ from anabranch.integrations.spread.loop_arguments import LoopArguments
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.setup import Setup
+from anabranch.integrations.spread.state import MODULE_PREFIX
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state
-from anabranch.models.state import ModuleState
+from anabranch.models.state import FROZEN, ModuleState
 from anabranch.strategies import Strategy
 from anabranch.strategies.runtime.roles import may_have_placeholders
 from anabranch.utils.notices import notice
@@ -43,6 +46,7 @@ class LoopCheckpoints:
         runners: The drivers of the strategy.
         progress: The loop's position.
         directory: The place of the checkpoints.
+        module_state: The module's buffers and changed frozen parameters.
         read_state: Function that returns the state of the strategy.
         load_state: Function that loads such a state, unless the job is beyond it.
     """
@@ -53,6 +57,7 @@ class LoopCheckpoints:
         runners: Sequence[Runner],
         progress: LoopProgress,
         directory: LoopDirectory,
+        module_state: ModuleState,
         read_state: Callable[[], dict[str, Tensor]],
         load_state: Callable[[Mapping[str, Tensor]], object],
     ) -> None:
@@ -60,6 +65,8 @@ class LoopCheckpoints:
         self._runners = runners
         self._progress = progress
         self._directory = directory
+        self._module_state = module_state
+        self._final_checksums = dict[str, int]()
         self._read_state = read_state
         self._load_state = load_state
         self._device = runners[0].flat.parameters[0].device
@@ -105,6 +112,37 @@ class LoopCheckpoints:
             self._autosave.take_over_backup()
             self._autosave.save()
             self._autosave.release_signal()
+            tensors = self._list_untrained()
+            self._final_checksums = dict(zip(tensors, hash_tensors(tensors.values()), strict=True))
+
+    def save_late_changes(self) -> None:
+        """Add to the last checkpoint what has changed since the last step, such as a moving average."""
+        if not self._autosave:
+            return
+        tensors = {name: x for name, x in self._list_untrained().items() if name in self._final_checksums}
+        has_changed = hash_tensors(tensors.values()) != [self._final_checksums[name] for name in tensors]
+        if self._progress.workers.max(has_changed)[0] and (snapshot := self._autosave.read()):
+            content = snapshot[1]
+            for part, prefix in (("buffers", ""), ("averages", ""), ("strategy", MODULE_PREFIX)):
+                content[part] |= {prefix + name: x for name, x in tensors.items() if prefix + name in content[part]}
+            self._autosave.save(snapshot)
+
+    def save_interrupted(self) -> None:
+        """Save a loop that has stopped between two steps, unless that needs other processes."""
+        progress = self._progress
+        is_usable = progress.own_steps and not any(runner.is_in_step for runner in self._runners)
+        if self._autosave and is_usable and progress.workers.is_one_process and not progress.has_ended:
+            self._autosave.save()
+
+    def _list_untrained(self) -> dict[str, Tensor]:
+        averages = self._setup.averages
+        return self._module_state.tensors() | (averages.state_dict() if averages else {})
+
+    def _drop_toggled(self, tensors: Mapping[str, Tensor], prefix: str = "") -> dict[str, Tensor]:
+        """Return `tensors` without the parameters that are frozen only during the step of another optimizer."""
+        frozen = {id(runner.flat.parameters[index]) for runner in self._runners for index in runner.flat.frozen}
+        toggled = {prefix + name + FROZEN for name, p in self._list_trained().items() if id(p) not in frozen}
+        return {name: x for name, x in tensors.items() if name not in toggled or len(self._setup.optimizers) == 1}
 
     def _end_step(self, autosave: Autosave) -> None:
         sites = self._setup.elastic_group
@@ -112,18 +150,20 @@ class LoopCheckpoints:
             autosave.end_step()
 
     def _collect(self) -> Snapshot:
-        state = self._read_state()
+        state = self._drop_toggled(self._read_state(), MODULE_PREFIX)
         sparse = [name for name in state if may_have_placeholders(name)]
         content: dict[str, Any] = {
             "strategy": trim_zeros({**state, **{name: to_local(state[name]) for name in sparse}}, sparse),
             "optimizers": [optimizer.state_dict() for optimizer in self._setup.optimizers],
             "schedulers": [schedule.state_dict() for schedule in self._progress.schedules],
             "random": get_random_states(self._device),
+            "place": self._progress.describe(),
             "order": self._progress.order,
+            "averages": self._setup.averages.state_dict() if self._setup.averages else {},
         }
         if self._progress.has_ended:  # These load without the strategy, and so without the job.
             content["parameters"] = self._list_trained()
-            content["buffers"] = ModuleState(self._setup.module).tensors()
+            content["buffers"] = self._drop_toggled(self._module_state.tensors())
         header = {**self._header, "steps": self._progress.steps, "has_ended": self._progress.has_ended}
         if (sites := self._setup.elastic_group) and sites.membership.position.round:
             header |= {"job": format_job(sites.membership.position.job_id), "sites": self._progress.describe_sites()}
@@ -154,7 +194,9 @@ class LoopCheckpoints:
             load_optimizer(optimizer, state)
             has_newly_loaded_state(optimizer)  # The strategy's state is loaded too.
         for schedule, state in zip(self._progress.schedules, content["schedulers"], strict=True):
-            schedule.load_state_dict(state)
+            schedule.load_state_dict(copy.deepcopy(state))
+            schedule.is_per_pass = False  # unless the checkpoint has passes
+        self._load_averages(content.get("averages", {}))
         if is_complete(header, self._progress.length):
             self._load_finished(content, saved)
             text = f"The loop in {path} has finished at step {saved:,}, and the module now has its weights."
@@ -166,11 +208,39 @@ class LoopCheckpoints:
             if self._progress.steps > saved:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
         set_random_states(content["random"], self._device)
-        self._progress.restore(content["order"], saved)
+        self._progress.restore(content["order"], saved, content.get("place", {}))
+        if self._progress.passes.lengths:
+            self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:
             announce(text)
             if rates != header["rates"]:
                 notice(f"The learning rates {rates} are ignored, since the checkpoint has the optimizer's settings.")
+
+    def _load_averages(self, saved: Mapping[str, Tensor]) -> None:
+        averages = self._setup.averages
+        if averages:
+            averages.load(saved)
+        if differing := sorted(saved.keys() ^ (averages.state_dict() if averages else {}).keys()):
+            notice(f"Only one of this loop and its checkpoint has {differing[0]}, so that is not restored.")
+
+    def _restore_in_saved_pass(self, content: Mapping[str, Any]) -> None:
+        """Restore the rates and the random state again when the loop has run through its empty passes."""
+        settings = [copy.deepcopy(state["param_groups"]) for state in content["optimizers"]]
+        schedules = list(zip(self._progress.schedules, content["schedulers"], strict=True))
+        random_states = content["random"]
+
+        def restore() -> None:
+            for optimizer, groups in zip(self._setup.optimizers, settings, strict=True):
+                for group, saved in zip(optimizer.param_groups, groups, strict=False):
+                    group.update({key: value for key, value in saved.items() if key != "params"})
+            for schedule, state in schedules:
+                schedule.load_state_dict(state)
+            set_random_states(random_states, self._device)
+
+        for schedule in self._progress.schedules:
+            if schedule.is_per_pass:
+                schedule.rewind()
+        self._progress.passes.defer(restore)
 
     def _list_rates(self) -> list[float]:
         groups = [group for optimizer in self._setup.optimizers for group in optimizer.param_groups]
@@ -181,4 +251,4 @@ class LoopCheckpoints:
             runner.end_at(steps)
         for parameter, x in zip(self._list_trained().values(), content["parameters"].values(), strict=True):
             to_local(parameter).copy_(x)
-        ModuleState(self._setup.module).load(content["buffers"])
+        self._module_state.load(content["buffers"])

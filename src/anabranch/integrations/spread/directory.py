@@ -25,7 +25,8 @@ from anabranch.utils.platforms import try_lock
 from anabranch.utils.tensorfile import write_tensors
 from anabranch.utils.torch_compat import to_local
 
-FORMAT = 1
+FORMAT = 2
+"""Format 1 had no moving averages, no passes, and at its end no frozen parameters."""
 _KEPT = 2
 _TENSOR = "anabranch tensor"
 _CPU = torch.device("cpu")

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import PrefixStore
@@ -22,7 +23,9 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError, flag
 from anabranch.integrations.spread.arguments import check_examples, resolve_strategy
+from anabranch.integrations.spread.averages import Averages
 from anabranch.integrations.spread.connection import find_timeout
+from anabranch.integrations.spread.generators import SiteGenerators
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.integrations.spread.wrappers import find_ddp_group
@@ -46,9 +49,9 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
-from anabranch.strategies.sync.elastic_group import ElasticGroup, list_buffers
+from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.strategies.sync.job_steps import JobSteps
-from anabranch.strategies.sync.model_meaning import describe_meaning
+from anabranch.strategies.sync.model_meaning import describe_meaning, list_parameters
 from anabranch.strategies.sync.opening import CommonLaunch, open_site
 from anabranch.strategies.sync.shared_settings import (
     describe_module,
@@ -56,13 +59,16 @@ from anabranch.strategies.sync.shared_settings import (
     list_strategy_values,
     needs_equal_sites,
 )
+from anabranch.strategies.sync.site_state import SiteState
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.status import announce
 
 _REMEDIES = {
-    "the number of steps": "Pass the same steps at all sites. replica.batches repeats the data of a smaller one",
+    "the number of steps": "Pass the same steps at all sites, since a smaller one repeats its data. A loop with "
+    "replica.prepare may leave steps out",
+    "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
     "the value of ": "Give all sites the same values in agree",
     "the tokenizer": "Load the same tokenizer at all sites",
     "the chat template": "Load the same tokenizer at all sites",
@@ -77,6 +83,7 @@ class Site(NamedTuple):
     comm: Communicator
     strategy: Strategy
     group: ElasticGroup | None = None
+    generators: SiteGenerators | None = None
 
 
 @dataclass(frozen=True)
@@ -94,6 +101,7 @@ class ElasticOptions:
     examples_per_step: int | None = None
     plan: LoopPlan = field(default_factory=LoopPlan)
     start_sites: int | None = None
+    averages: Averages | None = None
 
     @property
     def _option(self) -> str:
@@ -110,8 +118,6 @@ class ElasticOptions:
             raise UsageError(f"examples_per_step must be an integer of at least 1, got {batch!r}.")
         if self.survive and self.store is not None:
             raise UsageError("survive cannot be combined with store, which already handles failures. Remove survive.")
-        if self.store is None and self.token is not None:
-            raise UsageError("token has no effect without store. Pass that too, or remove token.")
         if self.store is None and self.start_sites is not None:
             raise UsageError("start_sites has no effect without join. Pass that too, or remove start_sites.")
         if self.store is None and (self.site is not None or not self.survive):
@@ -170,11 +176,12 @@ class ElasticOptions:
         options, strategy = self._adopt(job, parsed, strategy)
         membership = options._open(coordinator, name, processes, module, strategy)
         undo.callback(membership.close)
+        generators = SiteGenerators(membership)
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
                 comm = undo.enter_context(membership.connect_fixed(lambda: State(0, {})))
-                return Site(name, processes, comm, strategy)
-        return self._make_site(module, membership, strategy, undo)
+                return Site(name, processes, comm, strategy, generators=generators)
+        return self._make_site(module, membership, strategy, undo)._replace(generators=generators)
 
     def _adopt(
         self, job: Mapping[str, Any], parsed: ParsedStrategy, strategy: Strategy
@@ -238,10 +245,12 @@ class ElasticOptions:
         strategy: Strategy,
         launch: CommonLaunch | None = None,
     ) -> Membership:
+        averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
+        changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
         definition = JobDefinition(
             {"model": LOCAL, "optimizer": LOCAL, **list_strategy_values(strategy)},
             describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module),
-            describe_meaning(module, processes.allreduce) | dict(self.plan.properties),
+            describe_meaning(module, processes.allreduce, changing) | dict(self.plan.properties),
         )
         return open_site(
             coordinator,
@@ -261,7 +270,10 @@ class ElasticOptions:
     def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
         steps = JobSteps(membership, self.examples_per_step or 0)
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
-        group = ElasticGroup(membership, steps, lambda: list_buffers(module), undo, self.examples or 1, module)
+        state = SiteState(module, membership.processes, self.averages, self.plan.changed)
+        group = ElasticGroup(membership, steps, state, undo, self.examples or 1)
+        seed = torch.initial_seed()
+        group.describe_loop = lambda: group.received_loop or {"seed": seed}  # until `LoopProgress` takes over
         group.awaits_load = self.store is not None and membership.processes.any(self.plan.resumes)
         return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group)
 

@@ -2,11 +2,14 @@
 
 import copy
 import math
+import os
+import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self, TypeVar
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -37,17 +40,24 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.notices import notice
+from anabranch.utils.status import announce
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
+    from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.checkpoints import LoopCheckpoints
     from anabranch.integrations.spread.elastic import Site
     from anabranch.integrations.spread.loop_arguments import LoopArguments
+    from anabranch.integrations.spread.prepared import Epochs, PreparedLoader
     from anabranch.integrations.spread.progress import LoopProgress
     from anabranch.integrations.spread.shard_group import ShardGroup
     from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 T = TypeVar("T")
+
+_open_loops: "WeakSet[Spread]" = WeakSet()
+_holding_loops: "set[Spread]" = set()  # Their locks and connections outlive the user's last reference.
+_loops_lock = threading.Lock()
 
 
 class Spread:
@@ -78,6 +88,8 @@ class Spread:
         sites: "ElasticGroup | None" = None,
         joined: "Site | None" = None,
         steps: int = 0,
+        averages: "Averages | None" = None,
+        places: Collection[object] = (),
     ) -> None:
         self.comm = comm
         self.strategy = strategy
@@ -95,6 +107,7 @@ class Spread:
         setup = Setup(
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
+        setup = replace(setup, averages=averages)
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes)
         setup.events.total_steps = steps
@@ -107,6 +120,7 @@ class Spread:
                 for number, parameters in enumerate(groups)
             ]
         self._runners = [runner for group in self._groups for runner in group.runners]
+        setup.open_step.size = len(setup.optimizers if sites else self._runners)
         self._format = StateFormat(setup, self._groups, catalogue.name_of(strategy) or type(strategy).__name__)
         self._state = ModuleState(module, [runner.flat for runner in self._runners])
         self._undo = undo.pop_all()
@@ -125,6 +139,13 @@ class Spread:
         for submodule in module.modules():
             if not isinstance(submodule, torch.jit.ScriptModule):
                 self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+        self._claims = {*setup.optimizers, *places}
+        self._owner = (os.getpid(), threading.current_thread())
+        with _loops_lock:
+            _open_loops.add(self)
+        if places:
+            _holding_loops.add(self)
+            self._undo.callback(_holding_loops.discard, self)
 
     @property
     def rank(self) -> int:
@@ -147,7 +168,7 @@ class Spread:
     @property
     def steps(self) -> int:
         """The number of optimizer steps so far. It jumps to the job's count if this site joins or is late."""
-        return min(runner.task.steps for runner in self._runners)
+        return min(runner.steps for runner in self._runners)
 
     @property
     def membership_log(self) -> Sequence[Mapping[str, Any]]:
@@ -181,11 +202,41 @@ class Spread:
             value = loss.item() if isinstance(loss, Tensor) else loss
             self._elastic_group.membership.progress.count(float(value), tokens=int(tokens))
 
+    def prepare(self, loader: Iterable[T], *, keep_order: bool = False) -> "PreparedLoader[T]":
+        """Return a loader to use in place of `loader` in a loop over epochs. Every rank must call this method.
+
+        It yields one pass each time, in an order of this worker's own. A pass is as long as the longest loader of the
+        workers that start the job, and the others repeat their data. If this worker resumes or joins late, the passes
+        that the job has finished are empty, so a scheduler that steps after each epoch reaches the right rate.
+
+        Args:
+            loader: The training batches, such as a `DataLoader`, a list or a stream.
+            keep_order: Whether to keep the loader's own order, as a curriculum needs.
+
+        Example:
+            >>> import anabranch
+            >>> import torch
+            >>> model = torch.nn.Linear(4, 1)
+            >>> optimizer = torch.optim.SGD(model.parameters())
+            >>> with anabranch.spread(model, optimizer, "auto") as replica:
+            ...     loader = replica.prepare(torch.utils.data.DataLoader(torch.ones(20, 4), batch_size=8))
+            ...     for epoch in range(2):
+            ...         for x in loader:
+            ...             optimizer.zero_grad()
+            ...             model(x).square().mean().backward()
+            ...             optimizer.step()
+            >>> replica.steps
+            6
+        """
+        self._check_connected("prepare")
+        return self._epochs.prepare(loader, keep_order=keep_order)
+
     def batches(self, loader: Iterable[T]) -> Iterator[T]:
         """Iterate over `loader` again and again, until the job has taken its `steps`. Every rank must call this method.
 
         Each site and process gets an order of its own, or a notice if the loader cannot be reordered. A sampler that
-        divides the data among the processes keeps doing so. A step may take any number of batches.
+        divides the data among the processes keeps doing so. A step may take any number of batches. For a loop over
+        epochs, use `prepare`.
 
         Example:
             >>> import anabranch
@@ -221,6 +272,8 @@ class Spread:
         if not 0 <= weight < math.inf:
             raise UsageError(f"The weight of mean must be finite and at least 0, got {weight}.")
         with self._guard():
+            if self._elastic_group and self._progress.passes.is_behind:  # The other sites have long passed this call.
+                return self._progress.workers.average_inside(number, weight)[0]
             return self._progress.workers.compute_mean(self.steps, number, weight)
 
     def _check_connected(self, method: str) -> None:
@@ -233,6 +286,12 @@ class Spread:
 
         return LoopProgress(self._setup, self._runners, self._end_training)
 
+    @cached_property
+    def _epochs(self) -> "Epochs":
+        from anabranch.integrations.spread.prepared import Epochs
+
+        return Epochs(self._setup, self._progress, self._state, self._undo)
+
     def _allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
         return self._checkpoints.allow_signal(is_allowed=is_allowed) if self._checkpoints else nullcontext()
 
@@ -244,21 +303,38 @@ class Spread:
             self.finish()
         else:
             with default_modes():
-                self._undo.__exit__(*failure)
+                try:
+                    if self._checkpoints and not self._finished and isinstance(failure[1], KeyboardInterrupt):
+                        self._checkpoints.save_interrupted()
+                finally:
+                    self._undo.__exit__(*failure)
 
     def finish(self) -> None:
         """Synchronize the ranks a last time and remove the hooks. Every rank must call this method.
 
         It completes the strategy's current round, broadcasts rank 0's buffers and checks that all ranks have the same
-        weights. Further calls do nothing.
+        weights. Sites compare their whole modules and `averages`, make them equal, and name what differed. Further
+        calls do nothing.
 
         Raises:
             UsageError: The ranks have taken different numbers of steps, or have different weights.
             DivergedError: The weights are infinite or NaN.
         """
-        if not self._finished:
-            with self._guard(), self._undo:
+        if self._finished:
+            return
+        with self._guard(), self._undo:
+            if "_progress" in vars(self):
+                self._progress.passes.run_deferred(math.inf)
+            if not self._runners[0].has_ended:
                 self._end_training()
+                return
+            # The loop has gone on after its last step.
+            if self._elastic_group:
+                self._elastic_group.closing.share_late_changes()
+            elif self._setup.averages:
+                self._setup.averages.share(self.comm, 1.0)
+            if self._checkpoints:
+                self._checkpoints.save_late_changes()
 
     def _end_training(self) -> None:
         """Run the last round, and stay connected."""
@@ -269,12 +345,15 @@ class Spread:
         with self._guard():
             self._restore_local()
             loaded = [runner.finish() for runner in self._runners]
+            if setup.averages:
+                setup.averages.share(setup.comm, 1.0)
             share_state(setup.comm, self._state)
             parameters = dict(setup.module.named_parameters())
             check_same_weights(setup.comm, parameters, setup.optimizers, self.steps, loaded=any(loaded))
             if self._checkpoints:
                 self._checkpoints.save_last()
             if "_progress" in vars(self):
+                self._progress.report_early_end()
                 self._progress.report_balance()
         if is_first_of_several and (warning := capabilities_of(self.strategy).exchange.describe_short_run(self.steps)):
             with using_python_option_names():
@@ -370,6 +449,7 @@ class Spread:
         """
         if self._runners[0].has_ended and not self._finished:
             raise UsageError("Training has taken all its steps. Load only the module's weights, or call spread again.")
+        self._setup.events.has_loaded_itself = True
         if not self._load(state):
             saved = int(state["steps"])
             notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")
@@ -455,19 +535,41 @@ class Spread:
                     raise
 
 
-def start_managing(replica: Spread, arguments: "LoopArguments") -> None:
-    """Let `replica` take over the parts of its loop that the `arguments` name. Collective."""
+def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object]) -> None:
+    """Close this thread's earlier loops with any of the `optimizers` or `places`, as a notebook's cell leaves them."""
+    with _loops_lock:
+        loops = [each for each in _open_loops if each._owner == (os.getpid(), threading.current_thread())]
+    for loop in loops:
+        if not loop._finished and loop._claims & {*optimizers, *places}:
+            announce(f"An earlier call of spread was left at step {loop.steps:,} without finish(), and is now closed.")
+            with loop._undo, suppress(UsageError):  # The user may have converted its module meanwhile.
+                if loop._checkpoints:
+                    loop._checkpoints.save_interrupted()
+
+
+def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Site | None") -> None:
+    """Let `replica` take over the parts of its loop that the `arguments` name, and those of a `site`. Collective."""
     with replica._guard():
         progress = replica._progress
-        progress.schedules = arguments.schedules
-        if arguments.directory:
+        setup = replica._setup
+        runners = replica._runners
+        if arguments:
+            progress.set_schedules(arguments.schedules, replica._undo)
+        if arguments and arguments.directory:
             from anabranch.integrations.spread.checkpoints import LoopCheckpoints
 
             replica._checkpoints = LoopCheckpoints(
-                replica._setup, replica._runners, progress, arguments.directory, replica.state_dict, replica._load
+                setup, runners, progress, arguments.directory, replica._state, replica.state_dict, replica._load
             )
             replica._checkpoints.start(arguments, replica.strategy, replica._undo)
-        if not arguments.plan.is_offer:
+        if site and site.generators:
+            has_resumed = bool(arguments and arguments.plan.resumes)
+            site.generators.separate(runners[0].flat.parameters[0].device, has_restored_torch=has_resumed)
+        if site:
+            from anabranch.integrations.spread.other_optimizers import watching_other_optimizers
+
+            replica._undo.enter_context(watching_other_optimizers([*setup.module.parameters()], setup.optimizers))
+        if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
@@ -28,7 +29,7 @@ from anabranch.integrations.spread.arguments import (
 )
 from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
 from anabranch.integrations.spread.handle import Spread as Spread
-from anabranch.integrations.spread.handle import start_managing
+from anabranch.integrations.spread.handle import close_abandoned, start_managing
 from anabranch.integrations.spread.state import STATE_FORMAT as STATE_FORMAT
 from anabranch.integrations.spread.wrappers import (
     NoSyncHook,
@@ -64,6 +65,7 @@ def spread(
     out: str | os.PathLike[str] | None = None,
     backup: str | os.PathLike[str] | None = None,
     agree: Mapping[str, Any] | None = None,
+    averages: Sequence[Any] | None = None,
     steps_per_epoch: int | None = None,
     examples: int | None = None,
     backend: World | None = None,
@@ -74,6 +76,7 @@ def spread(
     store: Store | str | None = None,
     join: Store | str | None = None,
     token: str | None = None,
+    token_file: str | os.PathLike[str] | None = None,
     site: str | None = None,
     min_sites: int | None = None,
     start_sites: int | None = None,
@@ -87,7 +90,7 @@ def spread(
 
     Launch the script with torchrun, mpirun or srun, and call this function on every rank. It broadcasts rank 0's module
     and hooks into the optimizer. The loop itself is unchanged. Each rank must train on its own shard of the data or use
-    `Spread.batches`, and all ranks must take the same number of steps.
+    `Spread.prepare`, and all ranks must take the same number of steps.
 
     Use the result as a context manager, or call its `finish` method after the loop. All ranks then have identical
     weights and buffers, or all raise an error that names the cause. A `DistributedDataParallel` wrapper around the
@@ -102,29 +105,31 @@ def spread(
 
     With `survive` or `store`, sites may fail and join. This works with "auto", which measures the link and chooses its
     own settings, and with "averaging", "diloco", "streaming-diloco", "bmuf" and "slowmo". Sites that name no strategy
-    and cannot use "allreduce" get "auto". Pass `steps` and loop over `Spread.batches`, because the step jumps when a
-    site joins or is late.
+    and cannot use "allreduce" get "auto". Take the batches from `Spread.prepare` or `Spread.batches`, because the step
+    jumps when a site joins or is late.
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
             at least float32, except that NCCL averages the gradients of "allreduce" in their own dtypes.
         optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
             disjoint parameters, each of which runs the strategy on its own parameters. If sites may fail and join, they
-            run it together, and a step ends once each of them has stepped.
+            run it together, and a step ends once each has stepped, or else with its batch.
         strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
             (local SGD), "diloco" or "gossip". Options may follow it, as in "diloco --every 100". Or a strategy class,
             or an object without a `rule`, such as `DiLoCo(every=100)`.
         steps: Number of optimizer steps of the whole job, which must be equal at all workers. The last one ends with a
             synchronization. "auto", "diloco" and "streaming-diloco" fit their period and outer settings to it.
-        scheduler: A learning rate scheduler that your loop advances after each step, or a list of them. It follows
-            when the step jumps.
+        scheduler: A learning rate scheduler that your loop advances, or a list of them. It follows when the step
+            jumps. A `ReduceLROnPlateau` acts on the mean of the sites' metrics.
         out: Directory in which the loop is saved every minute or so, while it waits for sites, on SIGTERM and at its
             end. If it has a checkpoint, the module, optimizers, schedulers and batches resume from that.
         backup: URL to which `out` is backed up, such as "s3://bucket/job". An empty `out` is filled from it.
         agree: Values that give the weights their meaning, such as `{"classes": classes}`. A worker or a checkpoint
             with others is refused.
+        averages: Copies that follow the module, such as an `AveragedModel`, timm's `ModelEmaV3` or the `EMAModel` of
+            diffusers. They are saved in `out` and sent to a site that joins. All workers end with their mean.
         steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
-            average once per epoch because `every` is not set.
+            average once per epoch because `every` is not set. A pass of `Spread.prepare` then has that many steps.
         examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it.
         backend: Communication backend: "mpi" or "torch" (torch.distributed). The default, "auto", joins an existing
             process group or the ranks of the launcher. Without either, the loop runs as a single worker.
@@ -142,6 +147,7 @@ def spread(
         join: Another name of `store`, as in `fit` and `anabranch train`.
         token: This site's token from `anabranch invite`, for an https:// address. If it holds that address, `store` may
             be left out. Default: the environment variable ANABRANCH_TOKEN.
+        token_file: A file with that token, in place of `token`.
         site: With `store`, the name of this site, which should also select its data. Default: the name in the token,
             or else the host name and the process ID.
         min_sites: Number of sites below which training waits, with `survive` or `store`. Default: 1.
@@ -185,10 +191,10 @@ def spread(
         if store is not None and join is not None:
             raise UsageError("join and store are two names of one argument. Remove one of them.")
         store = join if store is None else store
-        if store is None and token is not None:
-            from anabranch.sites import find_token_address  # A loop without sites loads none of that package.
+        if token is not None or token_file is not None:
+            from anabranch.sites import resolve_token  # A loop without sites loads none of that package.
 
-            store = find_token_address(token=token)
+            store, token = resolve_token(store, token, token_file)
         if isinstance(strategy, DefaultStr) and (survive or store is not None):
             from anabranch.integrations.spread.elastic import choose_site_strategy
 
@@ -202,6 +208,11 @@ def spread(
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
         sizes = [len(group) for group in group_parameters(module, optimizers)]
+        copies = None
+        if averages is not None:
+            from anabranch.integrations.spread.averages import Averages
+
+            copies = Averages(averages, module)
         if store is None:
             check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
@@ -225,13 +236,16 @@ def spread(
                     token,
                     examples_per_step,
                     start_sites=start_sites,
+                    averages=copies,
                 )
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
+            name = elastic.find_name() if elastic else ""
+            places = _list_places(name, store, out)
+            close_abandoned(optimizers, places)
             managed = None
             if loop:
                 from anabranch.integrations.spread.loop_arguments import LoopArguments
 
-                name = elastic.find_name() if elastic else ""
                 if elastic and not name and "backup" in loop:
                     raise UsageError("backup needs a name that the site has at each start. Pass site too.")
                 managed = LoopArguments(loop, name)
@@ -271,6 +285,8 @@ def spread(
                         open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
                     )
             broadcast_module(comm, module)
+            if copies:
+                copies.share(comm, weight=float(comm.rank == 0))
             if elastic and survive and comm.size > 1:
                 joined = elastic.start_job(module, resolved_strategy, shards, comm, launch, undo)
                 comm = joined.comm
@@ -288,10 +304,20 @@ def spread(
                 sites=joined.group if joined else None,
                 joined=joined,
                 steps=managed.plan.steps if managed else 0,
+                averages=copies,
+                places=places,
             )
-            if managed:
-                start_managing(replica, managed)
+            if managed or joined:
+                start_managing(replica, managed, joined)
             return replica
+
+
+def _list_places(name: str, store: object, out: object) -> set[object]:
+    """Return what only one loop can have at a time: the `name` of a site at its `store`, and in the directory `out`."""
+    places: set[object] = set() if store is None else {("store", store, name)}
+    if isinstance(out, str | os.PathLike):
+        places.add(("out", Path(out).expanduser().resolve(), name))
+    return places
 
 
 def _check_same_arguments(comm: Communicator, strategy: Strategy, others: str) -> None:

@@ -31,6 +31,7 @@ class LoopPlan:
         is_new: Whether the loop is sure to load no saved state.
         resumes: Whether the loop has a checkpoint in its own directory.
         may_start: Whether the site may start a job, which it must not if only others have a backup.
+        changed: The frozen parameters that had changed when a trainer wrote that checkpoint.
     """
 
     steps: int = 0
@@ -43,6 +44,7 @@ class LoopPlan:
     is_new: bool = False
     resumes: bool = False
     may_start: bool = True
+    changed: Sequence[str] = ()
 
     @classmethod
     def of(cls, steps: object) -> "LoopPlan":

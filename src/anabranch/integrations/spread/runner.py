@@ -68,7 +68,7 @@ class Runner:
 
     `setup` holds the arguments of `spread`, and `number` is the optimizer's index in `setup.optimizers`. `covered`
     lists all of the optimizer's synchronized parameters, including any that another `Runner` drives. In fault-tolerant
-    training, one `Runner` serves all optimizers, and a step ends when each has stepped. Construction is collective.
+    training, one `Runner` serves all optimizers, and `OpenStep` says when a step ends. Construction is collective.
 
     Attributes:
         flat: The parameters as one flat tensor.
@@ -77,6 +77,7 @@ class Runner:
         edits: The detector of weights that the user's code loads.
         synchronized: The switch between this rank's weights and the synchronized ones.
         has_ended: Whether the strategy's last round is over. Further steps then change nothing.
+        idle_steps: The steps of the loop in which only the optimizers of other runners have stepped.
     """
 
     def __init__(
@@ -116,13 +117,16 @@ class Runner:
         self._early, self._strategy = take_over_overlap(setup, self.flat, comm, strategy)
         self._status = StatusExchange(setup, number, self.flat, self._replicas, self._loop, self._early)
 
+        if setup.elastic_group:
+            setup.elastic_group.state.flat = self.flat
+
+        self.idle_steps = 0
         self.has_ended = False
         self._is_waiting = False  # whether a hook runs within a wait for the other sites
         self._has_ignored_step = False
 
         # These describe the current step.
         self._step_kind = StepKind.UNKNOWN
-        self._stepped: set[Optimizer] = set()
         self._lockstep = False  # whether all ranks apply the same update
         self._prepared = False  # whether the step has begun before the optimizer's own hook
         self._scaler_prepared = False  # whether it has begun before the scaler's step
@@ -145,6 +149,27 @@ class Runner:
 
     # The calls of `Spread`.
 
+    @property
+    def steps(self) -> int:
+        """The steps of the loop, as this runner counts them."""
+        return self.task.steps + self.idle_steps
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step has begun, and has not ended."""
+        return self._loop.updating
+
+    def end_steps(self, count: int) -> None:
+        """End that many steps of a site, in which some of its optimizers were idle. Collective."""
+        for _ in range(count):
+            if self.has_ended:
+                return
+            with self._setup.guard():
+                if not self._loop.updating:
+                    self._begin_step()
+                self._end_step()
+                self._setup.events.after_step()
+
     def finish(self) -> bool:
         """Run the strategy's final synchronization. Collective.
 
@@ -162,7 +187,6 @@ class Runner:
         self._resume_after_update()
         if self._setup.elastic_group:
             self._setup.elastic_group.close()
-            self.flat.push()
         has_newly_loaded_state(self._optimizers[0])  # a later `spread` that continues with this state resumes nothing
         self.has_ended = True
         self.edits.restore(None)
@@ -171,6 +195,7 @@ class Runner:
     def end_at(self, steps: int) -> None:
         """Count that many `steps` as a finished training, without any communication."""
         self.task: UserLoopTask = UserLoopTask(self._loop, None, None, TaskState((), steps))
+        self.idle_steps = 0
         self.has_ended = True
 
     def call_sites(self, call: Callable[[], object]) -> None:
@@ -318,13 +343,14 @@ class Runner:
     def _on_scaler_step(self, step: ScalerStep) -> None:
         prepared = self._scaler_prepared
         self._scaler_prepared = False
+        self.end_steps(self._setup.open_step.end_before(step.optimizer))
         if prepared or self.has_ended:
             return
         with self._setup.guard():
             if self._early:
                 self._early.scaler = step.scaler
             overflow = step.unscale()
-            if not self._stepped:
+            if not (self._setup.elastic_group and self._setup.open_step.has_begun):
                 self._begin_step(overflow=overflow)
                 overflow = self._loop.overflow
             if overflow:
@@ -336,6 +362,7 @@ class Runner:
     def _on_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         prepared = self._prepared
         self._prepared = False
+        self.end_steps(self._setup.open_step.end_before(optimizer))
         if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
             return None
         if is_creating_state(optimizer):
@@ -369,7 +396,7 @@ class Runner:
         if not self._has_ignored_step:
             self._has_ignored_step = True
             notice(
-                f"Training has ended after its {self.task.steps:,} steps, so further ones are ignored. Loop over "
+                f"Training has ended after its {self.steps:,} steps, so further ones are ignored. Loop over "
                 "replica.batches(loader), or until replica.steps reaches that number."
             )
         loss = closure() if closure else None
@@ -386,9 +413,9 @@ class Runner:
             return
         if len(self._optimizers) > 1:
             self.flat.freeze_among([p for group in optimizer.param_groups for p in group["params"]])
-        self._stepped.add(optimizer)
-        if len(self._stepped) == len(self._optimizers):
-            self._stepped.clear()
+        is_site = self._setup.elastic_group is not None
+        is_complete = self._setup.open_step.add(optimizer if is_site else self)
+        if is_complete or not is_site:
             self._end_step()
             self._setup.events.after_step()
 
@@ -559,6 +586,7 @@ class Runner:
     def _sync_before_gradient(self) -> None:
         if self._status.sync(self.edits, self.task.steps, for_gradient=True).buffers_changed:
             self._setup.buffers.broadcast(self._replicas.comm, self.flat.parameters[0].device)
+        self._setup.buffers.broadcast_statistics(self._replicas.comm)
         self._lockstep = self.built_in
 
     def _sync_status(self) -> GroupStatus:

@@ -13,6 +13,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.adapters import find_cudnn_parameters
+from anabranch.integrations.spread.open_step import OpenStep
 from anabranch.integrations.spread.wrappers import BufferBroadcast
 from anabranch.models.flat import FlatParameters
 from anabranch.strategies import Strategy
@@ -22,6 +23,7 @@ from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.utils.fields import DefaultFalse
 
 if TYPE_CHECKING:
+    from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup
     from anabranch.sites import SiteProcesses
@@ -33,6 +35,7 @@ class LoopEvents:
     """The calls by which the runners reach `LoopProgress`, and while a site waits `LoopCheckpoints`."""
 
     total_steps: int = 0
+    has_loaded_itself: bool = False  # whether the loop has called `load_state_dict`
     before_step: Callable[[], None] = lambda: None
     after_step: Callable[[], None] = lambda: None
     save: Callable[[], None] = lambda: None
@@ -51,6 +54,7 @@ class Setup:
             Otherwise None.
         site_name: The name of the site, or "" if one launcher has started all workers and none may fail.
         site_processes: The processes of that site.
+        averages: The moving averages that the loop has named.
     """
 
     module: nn.Module
@@ -64,6 +68,8 @@ class Setup:
     elastic_group: "ElasticGroup | None" = None
     site_name: str = ""
     site_processes: "SiteProcesses | None" = None
+    averages: "Averages | None" = None
+    open_step: OpenStep = field(default_factory=OpenStep)
     events: LoopEvents = field(default_factory=LoopEvents)
 
 

@@ -27,7 +27,7 @@ DTensors of a sharded module. The state of any other module still has format 3.
 _UNSHARDED_FORMAT = 3
 
 _HEADER = "header"
-_MODULE = "module."
+MODULE_PREFIX = "module."
 
 
 class StateFormat:
@@ -62,13 +62,13 @@ class StateFormat:
         """Return the entries for the module's buffers and other `tensors`."""
         shards = self._setup.shard_group
         exported = shards.distribute_state(tensors) if shards else tensors
-        return {_MODULE + name: tensor for name, tensor in exported.items()}
+        return {MODULE_PREFIX + name: tensor for name, tensor in exported.items()}
 
     def read_module(self, state: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
         """Return this rank's part of the module's tensors in `state`, or None if its format has none."""
         if _HEADER not in state:
             return None
-        return {name: to_local(x) for name, x in _select_entries(state, _MODULE).items()}
+        return {name: to_local(x) for name, x in _select_entries(state, MODULE_PREFIX).items()}
 
     @torch.no_grad()
     def read_runners(self, state: Mapping[str, Tensor], place: tuple[int, int]) -> list[dict[str, Tensor]]:
@@ -80,7 +80,7 @@ class StateFormat:
         header = extra_state.decode(state[_HEADER], torch.device("cpu")) if _HEADER in state else {}
         self._check_header(header)
         prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
-        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
+        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, MODULE_PREFIX, *prefixes))}
         runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
         if self._setup.shard_group:
             runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]

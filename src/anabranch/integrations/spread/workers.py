@@ -73,22 +73,34 @@ class Workers:
         texts = all_gather_object(self._setup.comm, json.dumps(values))
         return {str(rank): json.loads(text) for rank, text in enumerate(texts)}
 
-    def average(self, step: int, values: Mapping[str, float], weight: float) -> dict[str, float]:
-        """Return the means of the `values`, which the worker's processes share, over the workers that have each."""
+    def average(
+        self, step: int, values: Mapping[str, float], weight: float, *, may_lack_weights: bool = False
+    ) -> dict[str, float]:
+        """Return the means of the `values`, which the worker's processes share, over the workers that have each.
+
+        If all those have the `weight` 0, the mean is NaN. With `may_lack_weights`, they then count equally.
+        """
         answers = self.gather("mean", step, {WEIGHT: weight, **values})
         if (absent := sorted(self._answered - answers.keys())) and self.process == 0:
             names = escape_unprintable(format_name_list(absent))
             notice(f"The mean at step {step:,} has no value from {names}, so it may not compare with earlier ones.")
         self._answered = set(answers)
         means = average_answers(answers.values())
+        if may_lack_weights:
+            means = {**values, **average_answers({**each, WEIGHT: 1} for each in answers.values()), **means}
         return {name: means.get(name, value if weight else math.nan) for name, value in values.items()}
 
     def compute_mean(self, step: int, value: float, weight: float) -> float:
         """Return the mean of `value` over all processes."""
+        mean, weight = self.average_inside(value, weight)
+        return self.average(step, {"": mean}, weight)[""]
+
+    def average_inside(self, value: float, weight: float) -> tuple[float, float]:
+        """Return the mean of `value` over this worker's processes, and the sum of their weights."""
         sums = torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64, device="cpu")
         self._reduce_inside(sums, "sum")
         total, weight = sums.tolist()
-        return self.average(step, {"": total / weight if weight else math.nan}, weight)[""]
+        return total / weight if weight else math.nan, weight
 
     def _reduce_inside(self, x: Tensor, op: Op) -> None:
         if group := self._site or self._setup.shard_group:

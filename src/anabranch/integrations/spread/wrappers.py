@@ -28,6 +28,7 @@ from anabranch.objectives.base import is_all_finite
 from anabranch.utils.copy_on_write import get_address
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import (
+    copy_each,
     get_buffer_table,
     get_version,
     is_compiler_loaded,
@@ -41,8 +42,8 @@ class BufferBroadcast:
 
     This makes the `allreduce` strategy match DDP.
 
-    Two optimizations save messages without changing the result. The running statistics of torch's batch normalization
-    are skipped, because training does not read them. And nothing is sent as long as no rank has changed a buffer.
+    The running statistics of torch's batch normalization travel in one message in every step. The other buffers are
+    not sent as long as no rank has changed one.
 
     An ordinary step must not read the device, so it looks only at torch's version counters. They miss writes through
     `.data`. Once a comparison of the values has found such a write, the buffers are sent in every step.
@@ -56,6 +57,7 @@ class BufferBroadcast:
             for name, owner in module.named_modules()
             if get_buffer_table(owner) and type(owner).__module__ != nn.BatchNorm1d.__module__
         ]
+        self._norms = [owner for owner in module.modules() if type(owner).__module__ == nn.BatchNorm1d.__module__]
         self._has_hidden_writes = False
         self._equal_after = 0  # the last step after which the values were compared
         self._record()
@@ -83,6 +85,15 @@ class BufferBroadcast:
         """Broadcast the buffers from rank 0, through memory on `device`. Collective."""
         self._state.load_buffers(broadcast_named_tensors(comm, self._buffers(), device=device))
         self._record()
+
+    def broadcast_statistics(self, comm: Communicator) -> None:
+        """Broadcast the batch-norm statistics from rank 0, so that all ranks validate alike. Collective."""
+        norms = self._norms if self.enabled else []
+        # A backward pass that is still to come would refuse buffers with another version, but not a write to `data`.
+        parts = [to_local(x).data.view(-1).view(torch.uint8) for norm in norms for x in norm.buffers()]
+        if parts:
+            comm.broadcast(message := torch.cat(parts), 0)
+            copy_each(parts, message.split_with_sizes([len(part) for part in parts]))
 
     def _record(self) -> None:
         self._versions = self._list_versions()

@@ -87,6 +87,8 @@ class SiteStatus:
     """Whether it has no saved state, and may have been meant to start a new job. `Recovery` -> `Admission`."""
     data: list[float] | None = None
     """The numbers that identify its data, as in `SiteHistory`. `Recovery` -> `Recovery`."""
+    generators: list[str] | None = None
+    """The hashes of the random number generators with which its loop has started. `Membership` -> `Membership`."""
 
     # Its way to the next round.
 
@@ -96,6 +98,8 @@ class SiteStatus:
     """The duration of its last step. `Membership` -> `EvictionPolicy`."""
     stalled: int | None = None
     """The seconds for which its training has hung, if it has. `ActivityWatch` -> `JobWatcher`, `Admission`."""
+    is_interrupted: bool | None = None
+    """Whether an error has returned it to a notebook's prompt. `ActivityWatch` -> `EvictionPolicy`, `Polling`."""
     has_deadline: bool | None = None
     """Whether it may call the others to a round. `RoundProtocol` -> `Membership`."""
     skips_to: int | None = None

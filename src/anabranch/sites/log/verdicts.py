@@ -40,6 +40,8 @@ class Arrival(NamedTuple):
     In a job that splits its batches, `step_seconds` is the median of `timed_steps`, and the fixed part of a step costs
     as much as `fixed_examples`. The site's previous round has taken `work_seconds` from its training, apart from waits.
     All three are 0 if they are not known.
+
+    A user's own loop has the learning rate `inner_rate`, and has begun with `initial_rate`. Otherwise both are 0.
     """
 
     step: int
@@ -59,6 +61,8 @@ class Arrival(NamedTuple):
     timed_steps: float = 0.0
     fixed_examples: float = 0.0
     work_seconds: float = 0.0
+    inner_rate: float = 0.0
+    initial_rate: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:

@@ -1,11 +1,14 @@
 """The warnings that a committed round gives to the user of a site."""
 
+import math
 from collections.abc import Iterator
 
 from anabranch.sites.log.job import REGULAR, Commit, get_name
-from anabranch.sites.log.verdicts import FINISHED, are_identical
+from anabranch.sites.log.verdicts import FINISHED, Arrival, are_identical
 
 _IDENTICAL_ROUNDS = 2  # One could be chance.
+_DRIFTING_ROUNDS = 2
+_RATE_TOLERANCE = 0.15
 
 
 def list_rejected(commit: Commit) -> list[str]:
@@ -18,6 +21,16 @@ def list_dropped(commit: Commit) -> dict[str, str]:
     return {get_name(site): reason for site, reason in commit.dropped.items() if site not in commit.weights}
 
 
+def _have_drifted(one: Arrival, other: Arrival) -> bool:
+    """Return whether two learning rates differ, and not only because they have begun at different values."""
+    # A site that has skipped steps has yet to move its schedule.
+    if not all(each.share == 1 and each.initial_rate > 0 for each in (one, other)):
+        return False
+    rates = (one.inner_rate, other.inner_rate)
+    factors = (one.inner_rate / one.initial_rate, other.inner_rate / other.initial_rate)
+    return not any(math.isclose(*pair, rel_tol=_RATE_TOLERANCE) for pair in (rates, factors))
+
+
 class Remarks:
     """The observer of the rounds of the `site` with that ID."""
 
@@ -25,23 +38,37 @@ class Remarks:
         self._site = site
         self._streaks = dict[str, int]()
         self._has_reported_twin = False
+        self._drifting_rounds = 0
 
     def iter_warnings(self, commit: Commit) -> Iterator[str]:
-        """Yield a sentence for each site that has added nothing to `commit`, or the same as this one."""
+        """Yield a sentence for each site whose part in `commit` is missing, redundant or at another rate."""
         rejected = dict.fromkeys(map(get_name, list_rejected(commit)), "that is not finite or far too large")
         for name, reason in (list_dropped(commit) | rejected).items():
             warning = f"The round at step {commit.step:,} has no update from the site {name}, because {reason}."
             if reason == FINISHED:
                 warning += (
-                    " The job goes on without that finished site, and may forget its data. To end together, pass "
-                    "steps to spread, and take the batches from replica.batches."
+                    " The job goes on without that finished site, and may forget its data. To end together, take "
+                    "the batches from replica.prepare or replica.batches."
                 )
             yield warning
         if not self._has_reported_twin and (twin := self._find_twin(commit)):
             self._has_reported_twin = True
             yield (
                 f"The sites {get_name(self._site)} and {get_name(twin)} send identical updates, so the second adds "
-                "nothing. Give each its own data or seed, or take the batches from replica.batches."
+                "nothing. Give each its own data or seed, or take the batches from replica.prepare."
+            )
+        if self._drifting_rounds < _DRIFTING_ROUNDS:
+            yield from self._compare_rates(commit)
+
+    def _compare_rates(self, commit: Commit) -> Iterator[str]:
+        local_arrival = commit.arrivals[self._site]
+        other = next((site for site, each in commit.arrivals.items() if _have_drifted(local_arrival, each)), "")
+        self._drifting_rounds = self._drifting_rounds + 1 if other else 0
+        if self._drifting_rounds == _DRIFTING_ROUNDS:
+            yield (
+                f"The learning rates have drifted apart by step {commit.step:,}: {local_arrival.inner_rate:.3g} here, "
+                f"and {commit.arrivals[other].inner_rate:.3g} at {get_name(other)}. The site with the lower one counts "
+                "less. Pass the scheduler to spread, and base your own decisions on replica.mean."
             )
 
     def _find_twin(self, commit: Commit) -> str:

@@ -39,6 +39,10 @@ class EvictionPolicy:
         slow = [member for member in job.members if member not in arrived]
         stays = [(member, job.get_setback(member).times) for member in job.members]
         self._entered_at = {stay: self._entered_at.get(stay, client.clock) for stay in stays}
+        interrupted = [member for member in job.list_absent() if client.get_heartbeat(member).status.is_interrupted]
+        if interrupted and len(job.members) - len(interrupted) >= self._settings.min_replicas:
+            client.post(Drop(attempt=job.attempt, sites=dict.fromkeys(interrupted, "its loop was interrupted")))
+            return True
         # A site whose training hangs still sends heartbeats. Even without a deadline, it must go before the wait of
         # the others ends with an error.
         is_hung = self._watcher.idle_seconds > self._watcher.limit / 2

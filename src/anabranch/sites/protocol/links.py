@@ -40,6 +40,11 @@ class Links:
             return 0
         return self._members.messages
 
+    @property
+    def members(self) -> Mesh | None:
+        """The mesh of the last round, if it is still open."""
+        return self._members
+
     def close(self) -> None:
         """Close the mesh between the members."""
         if self._members:

@@ -116,7 +116,8 @@ class Polling:
             return False
         is_ending = site in job.arrivals and job.arrivals[site].phase != REGULAR
         is_elsewhere = any(site in x.answers and x.step >= own.step for x in job.polls.values() if not x.is_closed)
-        return not (is_ending or is_elsewhere or (self._client.get_heartbeat(site).status.step or 0) > own.step)
+        status = self._client.get_heartbeat(site).status
+        return not (is_ending or is_elsewhere or status.is_interrupted or (status.step or 0) > own.step)
 
     def _follow(self) -> Iterator[tuple[Job, float]]:
         """Yield the job at short intervals, with the seconds since any member took a step."""

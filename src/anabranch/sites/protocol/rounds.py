@@ -8,7 +8,7 @@ stands still while they cannot be observed.
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ from anabranch.sites.protocol.exchange import Ballot, Exchanger, Mismatches
 from anabranch.sites.protocol.exchange import Proposal as Proposal
 from anabranch.sites.protocol.exchange import RoundFunction as RoundFunction
 from anabranch.sites.protocol.links import Connect, Links
+from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.polling import Polling
 from anabranch.sites.protocol.stalls import StallTimer
 from anabranch.sites.protocol.state_transfer import Received, StateTransfer
@@ -131,6 +132,21 @@ class RoundProtocol:
             if all(each.status.finished or each.silence > 2 or each.status.is_empty for each in heartbeats):
                 return
             self._workers.closed.wait(0.02)
+
+    def exchange_after_end(self, exchange: Callable[[Mesh], Any]) -> Any:
+        """Return the result of `exchange` over the links of the closing round, or None if they fail.
+
+        A finished job has no attempts, so nothing is repeated.
+        """
+        if (mesh := self.links.members) is None:
+            return None
+        timer = StallTimer(mesh, self._workers.start(partial(exchange, mesh)), self.client, mesh.sites)
+        while not timer.has_result:
+            if timer.has_failed(2 * self.client.timeout) or self.client.unreachable_seconds > self.client.timeout:
+                return None
+            if self._workers.closed.wait(0.01):
+                return None
+        return timer.future.result()
 
     def wait_for_admission(self, cancelled: threading.Event) -> Job | Received | None:
         """Block until this site (the processes that train one model copy) has been accepted into the training job.

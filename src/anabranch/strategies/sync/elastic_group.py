@@ -11,7 +11,6 @@ from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -21,6 +20,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import DivergedError
+from anabranch.models import extra_state
 from anabranch.sites import (
     CLOSING,
     ENDING,
@@ -30,13 +30,11 @@ from anabranch.sites import (
     Layout,
     Mean,
     Membership,
-    Mesh,
     Position,
     Proposal,
     Rejoined,
     Round,
     RoundFunction,
-    Route,
     SiteProcesses,
     State,
     hash_text,
@@ -46,26 +44,22 @@ from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
+from anabranch.strategies.sync.closing import Closing
 from anabranch.strategies.sync.interruption import Interruption
 from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
-from anabranch.strategies.sync.last_bits import Correction, apply_corrections, find_corrections
 from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.strategies.sync.round_work import RoundWork
 from anabranch.strategies.sync.site_mean import SiteMean
+from anabranch.strategies.sync.site_state import SiteState
 from anabranch.strategies.sync.site_statistics import SiteStatistics
-from anabranch.utils.torch_compat import to_local
 
-_BUFFER = "buffer."
+_MODULE = "module state."
+_LOOP = "loop state"
 _MAX_LEFT_OUT = 3
 _MAX_TOTAL = 1e100
 _MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
 _SLACK_BYTES = 1 << 20
-
-
-def list_buffers(module: torch.nn.Module) -> list[Tensor]:
-    """Return this process's part of the dense buffers of `module`."""
-    return [to_local(x) for x in module.buffers() if x.layout is torch.strided and not x.is_meta]
 
 
 class TaskPlace(NamedTuple):
@@ -92,10 +86,9 @@ class ElasticGroup:
     Args:
         membership: The site's membership.
         steps: The owner of its steps.
-        get_buffers: Function that returns the module's buffers, which a newcomer gets and the last round shares.
+        state: The module's state beside the trained weights, which a newcomer gets and the last round shares.
         undo: Receives the callbacks that close connections.
         examples: This site's number of training examples, for `weight_by_examples`.
-        module: The module whose batch-norm statistics are pooled.
 
     Attributes:
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
@@ -111,16 +104,19 @@ class ElasticGroup:
         place: That of the task. Set it before `attach`.
         joint: The criterion by which the sites stop the task together, if it has one.
         on_start: Function that is called once the site is in the job before the task's first step.
+        closing: The end of the job.
+        describe_loop: Function that returns what a newcomer must know of a user's loop, as plain values.
+        received_loop: Such a description from another site, until the loop has taken it.
+        read_rates: Function that returns the present and the initial learning rate of such a loop.
     """
 
     def __init__(
         self,
         membership: Membership,
         steps: JobSteps,
-        get_buffers: Callable[[], Sequence[Tensor]],
+        state: SiteState,
         undo: ExitStack,
         examples: int = 1,
-        module: torch.nn.Module | None = None,
     ) -> None:
         self.membership = membership
         self.steps = steps
@@ -133,11 +129,15 @@ class ElasticGroup:
         self.proposed_choice: str | None = None
         self.place = TaskPlace()
         self.on_start: Callable[[], None] = lambda: None
-        self._module = torch.nn.Module() if module is None else module
+        self.describe_loop: Callable[[], Mapping[str, Any]] = dict
+        self.received_loop: Mapping[str, Any] = {}
+        self.read_rates: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0)
+        self.state = state
+        self._module = state.module
         self._trains_in_training_mode = False
         self.statistics = SiteStatistics(self._module)
         membership.activity.find_activity = self._find_activity
-        self._get_buffers = get_buffers
+        self.closing = Closing(membership, state, self.statistics)
         self._undo = undo
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.fixed: Communicator | None = None
@@ -191,9 +191,7 @@ class ElasticGroup:
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
         weight_bytes = len(layout.whole) * task.objective.weights.itemsize + self.place.spare_bytes
-        own_bytes = _MAX_STATE_SIZES * max(weight_bytes, task.objective.weights.nbytes) + sum(
-            x.nbytes for x in self._get_buffers()
-        )
+        own_bytes = _MAX_STATE_SIZES * max(weight_bytes, task.objective.weights.nbytes) + self.state.max_bytes
         position = Position(*self._position.flatten().tolist())
         if isinstance(base, Tensor):
             base = self._identify_weights([base])
@@ -287,38 +285,14 @@ class ElasticGroup:
         return self.joint.decide(self._task, gather, mean, count, finish)
 
     def close(self) -> None:
-        """Close the job together with the others, and take the pooled statistics and the oldest's other buffers."""
+        """Close the job together with the others, so that all have the same module."""
         if self.fixed:
             return
         fragments = self._roles.list_global_weights(self._task.registered)
-        buffers = self._get_buffers()
-        values = [x.detach().reshape(-1).to("cpu", copy=True) for x in buffers]
-
-        def broadcast(route: Route) -> list[Tensor]:
-            copies = [x.clone() for x in values]
-            for x in filter(len, copies):
-                route.link.broadcast(x.view(torch.uint8), 0)
-            return copies
-
-        def share(mesh: Mesh | None, _weight: float) -> tuple[list[Tensor], list[Correction]]:
-            compare = partial(find_corrections, fragments=fragments, spans=self._spans)
-            corrections = [each for of_link in mesh.map(compare) for each in of_link] if mesh and mesh.layout else []
-            return mesh.map(broadcast)[0] if mesh else values, corrections
-
         arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.place.number)
-        size = sum(x.nbytes for x in values)
-        sums = sum_weights(fragments, self._layout)
-        sums = self._add_over_shards(*sums, is_by_position=True)
-        last = self.membership.last
-        weight = last.weights.get(self.membership.settings.site, 0.0) if last else 1.0
-        proposal = self.statistics.add_to(Proposal(arrival, size, sums, share), self._holders_of_buffers, weight)
-        outcome, _ = self.membership.finish_round(self.membership.start_round(proposal))
-        shared_values, corrections = self.statistics.take_from(outcome)
-        for buffer, x in zip(buffers, shared_values, strict=True):
-            buffer.detach().copy_(x.view(buffer.shape))
-        self.statistics.load()
-        for tensors in (fragments, self._task.objective.weights.split_with_sizes([len(x) for x in fragments])):
-            apply_corrections(tensors, corrections, self.membership.processes)
+        sums = self._add_over_shards(*sum_weights(fragments, self._layout), is_by_position=True)
+        weights = self._task.objective.weights
+        self.closing.close(arrival, sums, weights, fragments, self._spans, self._holders_of_buffers)
 
     def make_mean(self, like: Tensor, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
         """Return the mean over the sites for updates such as `like`. Call it for the fragments in order. Collective."""
@@ -363,6 +337,7 @@ class ElasticGroup:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
         work = self.steps.end_round(span, steps)
+        inner_rate, initial_rate = self.read_rates()
         arrival = Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.place.is_last else REGULAR,
@@ -378,6 +353,8 @@ class ElasticGroup:
             timed_steps=work.timed_steps,
             fixed_examples=work.fixed_examples,
             work_seconds=self._work.take(is_on_cpu=self._gpu is None),
+            inner_rate=inner_rate,
+            initial_rate=initial_rate,
         )
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
         if span.start == 0:  # once in a period
@@ -516,9 +493,10 @@ class ElasticGroup:
     def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
         """Return the received tensors, and this site's own for the rest."""
         received = rejoined.tensors
-        for number, buffer in enumerate(self._get_buffers()):
-            if (x := received.pop(f"{_BUFFER}{number}", None)) is not None and x.shape == buffer.shape:
-                buffer.detach().copy_(x)
+        names = [name for name in received if name.startswith(_MODULE)]
+        self.state.adopt({name.removeprefix(_MODULE): received.pop(name) for name in names})
+        if _LOOP in received:
+            self.received_loop = extra_state.decode(received.pop(_LOOP), torch.device("cpu"))
         state = self._task.state(settle=False)
         local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
@@ -542,10 +520,12 @@ class ElasticGroup:
         for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
             if not self.membership.processes.any(bool(replicated[name].any())):
                 del replicated[name]
-        buffers = {f"{_BUFFER}{number}": x for number, x in enumerate(self._get_buffers())}
+        others = {_MODULE + name: x for name, x in self.state.export().items()}
+        if loop := self.describe_loop():
+            others[_LOOP] = extra_state.encode(_LOOP, loop)
         return State(
             self.steps.to_job_step(state.steps),
-            {**replicated, **buffers, **self.place.context},
+            {**replicated, **others, **self.place.context},
             self._find_spans(replicated),
         )
 

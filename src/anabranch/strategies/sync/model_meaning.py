@@ -6,7 +6,7 @@ Sites compare these as the `properties` of a `JobDefinition`. Wrappers, paths, v
 import json
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -31,6 +31,11 @@ _ADAPTER_FIELDS = ("lora_alpha", "use_rslora", "alpha_pattern")
 
 def list_parameters(module: nn.Module) -> dict[str, Any]:
     """Return the parameters of `module`, by the names that they have without DDP, compilation or recomputation."""
+    return remove_wrappers(module, dict(module.named_parameters()))
+
+
+def remove_wrappers(module: nn.Module, by_name: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the mapping `by_name` with the names that tensors of `module` have without its wrappers."""
     kinds = (DistributedDataParallel, nn.DataParallel)
     wrappers = [f"{path}.".lstrip(".") for path, part in module.named_modules() if isinstance(part, kinds)]
 
@@ -40,7 +45,7 @@ def list_parameters(module: nn.Module) -> dict[str, Any]:
                 name = path + name.removeprefix(f"{path}module.")
         return remove_wrapper_names(name)
 
-    return {unwrap(name): parameter for name, parameter in module.named_parameters()}
+    return {unwrap(name): value for name, value in by_name.items()}
 
 
 def is_divided_by_rows(module: nn.Module) -> bool:
@@ -52,16 +57,23 @@ def is_divided_by_rows(module: nn.Module) -> bool:
     return len(meshes) == 1 and all(list(map(str, p.placements)) == ["S(0)"] for p in parameters)
 
 
-def describe_meaning(module: nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, Property]:
-    """Return the properties of `module`. `reduce` works over the site's processes. Collective."""
+def describe_meaning(
+    module: nn.Module, reduce: Callable[[Tensor, Op], None], changing: Container[str] = ()
+) -> dict[str, Property]:
+    """Return the properties of `module`. `reduce` works over the site's processes. Collective.
+
+    The frozen parameters with the names in `changing` are state, which a newcomer receives.
+    """
     fields = list(_list_configuration(module))[:_MAX_FIELDS]
-    return {shorten(name): value for name, value in (*fields, *_describe_frozen(module, reduce).items())}
+    return {shorten(name): value for name, value in (*fields, *_describe_frozen(module, reduce, changing).items())}
 
 
-def _describe_frozen(module: nn.Module, reduce: Callable[[Tensor, Op], None]) -> dict[str, Property]:
+def _describe_frozen(
+    module: nn.Module, reduce: Callable[[Tensor, Op], None], changing: Container[str]
+) -> dict[str, Property]:
     # PEFT trains a copy of a new head. It keeps the random original, but does not use it.
     used = {name: p for name, p in list_parameters(module).items() if "original_module" not in name.split(".")}
-    frozen = {name: p for name, p in used.items() if not (p.requires_grad or p.is_meta)}
+    frozen = {name: p for name, p in used.items() if not (p.requires_grad or p.is_meta or name in changing)}
     if not frozen:
         return {}
     is_by_rows = is_divided_by_rows(module)

@@ -16,6 +16,7 @@ from anabranch.sites import (
     make_token,
 )
 from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.utils.notices import forget_shown_notices
 
 
 class CommonLaunch(NamedTuple):
@@ -51,6 +52,7 @@ def open_site(
     The caller must close the result. `definition` describes the job as this site would start it. `record` is as in
     `Membership`, and `SiteSettings` describes the other arguments.
     """
+    forget_shown_notices()
     initial_sites = []
     address = ""
     if launch:

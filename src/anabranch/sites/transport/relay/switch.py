@@ -50,7 +50,7 @@ def list_sites(job: Job, name: str) -> list[str]:
     for receiver, transfer in job.transfers.items():
         if name == transfer.name:
             return [transfer.sender, receiver]
-    return job.members if name == job.group else []
+    return job.participants if name == job.group else []
 
 
 def find_suspect(lanes: Sequence[Lane]) -> str:

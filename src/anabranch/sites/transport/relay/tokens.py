@@ -3,7 +3,9 @@
 import base64
 import os
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -21,6 +23,7 @@ _ADDRESSED_PREFIX = "anabranch2."
 _FORM = re.compile(r"anabranch(?:1|2\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
 _MAX_FILE_BYTES = 4096
 _SCHEME = "https://"
+_given: ContextVar[str | None] = ContextVar("token", default=None)
 
 
 @dataclass(frozen=True)
@@ -109,6 +112,8 @@ def normalize_relay_address(address: str) -> str:
 
 def read_token(*, token_file: str | None = None, token: str | None = None) -> Token | None:
     """Return `token`, or the one in `token_file`, or else that in the environment variable, if there is one."""
+    if token is None and token_file is None:
+        token = _given.get()
     if token is not None:
         return Token.parse(str(token), "The argument token")
     if token_file is not None:
@@ -116,6 +121,39 @@ def read_token(*, token_file: str | None = None, token: str | None = None) -> To
     if text := os.environ.get(TOKEN):
         return Token.parse(text, f"The environment variable {TOKEN}")
     return None
+
+
+def resolve_token(address: object, token: object, token_file: object) -> tuple[str, str]:
+    """Return the coordinator's address and the token's text, for a Python call with `token` or `token_file`."""
+    if token is not None and token_file is not None:
+        raise UsageError("token and token_file both give this site's token. Remove one of them.")
+    text = None if token is None else str(token)
+    path = None if token_file is None else str(token_file)
+    if address is not None and not is_relay_address(address):
+        check_no_token(token_file=path, token=text)
+    if text is not None and not ANY_TOKEN_PREFIX.search(text):
+        raise UsageError(
+            "The argument token holds no token. It needs the one line that `anabranch invite` prints. Pass the name "
+            "of a file as token_file."
+        )
+    own_token = read_token(token_file=path, token=text)
+    assert own_token is not None
+    if not (address or own_token.address):
+        raise UsageError(
+            f"The token has no address. Pass join='{_SCHEME}HOST:PORT', or ask for a token from "
+            "`anabranch invite --address HOST:PORT`."
+        )
+    return str(address or own_token.address), own_token.reveal()
+
+
+@contextmanager
+def using_token(token: str) -> Iterator[None]:
+    """Let `token` take the place of the environment variable. It cannot be an option, since a run stores those."""
+    earlier = _given.set(token)
+    try:
+        yield
+    finally:
+        _given.reset(earlier)
 
 
 def find_token_address(*, token_file: str | None = None, token: str | None = None) -> str | None:
@@ -143,8 +181,7 @@ def find_relay(address: object, *, token_file: str | None = None, token: str | N
         return Relay(host, port, own_token)
     raise UsageError(
         f"The coordinator at {address} needs a token. Make one there with `anabranch invite NAME --keys DIR`, and pass "
-        f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file to fit or token to "
-        "spread."
+        f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file or token."
     )
 
 

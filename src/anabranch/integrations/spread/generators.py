@@ -1,0 +1,55 @@
+"""Random numbers of a site's own, for sites that run one seeded script."""
+
+import random
+import zlib
+
+import numpy as np
+import torch
+
+from anabranch.seeding import derive_seed, global_generators
+from anabranch.sites import Membership, hash_text
+from anabranch.utils.formatting import format_name_list
+from anabranch.utils.status import announce
+
+_TORCH = "torch"
+_NUMPY = "NumPy"
+_PYTHON = "Python"
+
+
+class SiteGenerators:
+    """The global random number generators of a site that is about to enter the job of `membership`."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        numpy_state = np.random.get_state(legacy=False)["state"]
+        # torch's seed stands for the generators of all devices, however many numbers the script has drawn so far.
+        self._hashes = {
+            _TORCH: torch.initial_seed(),
+            _NUMPY: zlib.crc32(repr([np.asarray(x).tolist() for x in numpy_state.values()]).encode()),
+            _PYTHON: zlib.crc32(repr(random.getstate()).encode()),
+        }
+        self._published = [hash_text(f"{name} {value}") for name, value in self._hashes.items()]
+        membership.report_generators(self._published)
+
+    def separate(self, device: torch.device, *, has_restored_torch: bool) -> None:
+        """Mix the site's name into each generator that has begun like one of an older site. Collective."""
+        membership = self._membership
+        older = membership.list_older_generators()
+        flags = membership.processes.broadcast(*(each in older for each in self._published))
+        site = zlib.crc32(membership.name.encode())
+        pairs = zip(self._hashes.items(), flags, strict=True)
+        seeds = {name: derive_seed(value, site) % 2**32 for (name, value), is_equal in pairs if is_equal}
+        if has_restored_torch:
+            seeds.pop(_TORCH, None)
+        if _TORCH in seeds:
+            for generator in global_generators(device):
+                generator.manual_seed(seeds[_TORCH])
+        if _NUMPY in seeds:
+            np.random.seed(seeds[_NUMPY])
+        if _PYTHON in seeds:
+            random.seed(seeds[_PYTHON])
+        if seeds and membership.processes.rank == 0:
+            announce(
+                f"Another site has the same random seed ({format_name_list([*seeds])}). This one has mixed its name "
+                "into the seed, so that it has its own noise, dropout and augmentation."
+            )
