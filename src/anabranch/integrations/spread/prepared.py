@@ -111,7 +111,7 @@ class Epochs:
         own_length = find_length(loader)
         # A loop may make a new loader for each epoch.
         earlier = next((each for each in self._sources if each.own_length == own_length), None)
-        if earlier:
+        if earlier and getattr(earlier.loader, "dataset", None) is getattr(loader, "dataset", None):
             earlier.order.close()
         order = BatchOrder(loader, progress.workers, progress.seed, keep_order=keep_order, permutes_batches=True)
         source = _Source(loader, order, own_length, earlier.index if earlier else len(self._sources))
@@ -174,9 +174,12 @@ class Epochs:
 
     def _is_beside_training(self, source: _Source) -> bool:
         """Return whether `source` is about to be evaluated, or to be read within a pass over another loader."""
-        is_other = self._current is not None and source is not self._current
-        evaluates = source.index > 0 and not self._setup.module.training and self._trains_in_training_mode
-        return not torch.is_grad_enabled() or evaluates or (is_other and self._is_in_pass)
+        if not torch.is_grad_enabled():
+            return True
+        if self._current is None or source is self._current:
+            return False
+        evaluates = self._trains_in_training_mode and not self._setup.module.training
+        return self._is_in_pass or (evaluates and source.index != self._current.index)
 
     def _iter_side_pass(self, source: _Source) -> Iterator[Any]:
         if self._is_in_pass and source is not self._current and torch.is_grad_enabled():
