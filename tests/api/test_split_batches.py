@@ -200,19 +200,17 @@ def test_deep_belief_network_splits_the_batches_of_every_phase(relay):
 
 @pytest.mark.parametrize(("name", "decay"), [("adamw", "all"), ("adamw", "weights"), ("sgd", "all")])
 def test_rate_factor_scales_only_the_normalized_step(name, decay):
-    def step(factor, gradient, outer_rate=1):
+    def step(factor, gradient):
         weights = torch.ones(4, dtype=torch.float64)
         rule = Rule(name, 0.1, weight_decay=0.5, decay=decay) if name == "adamw" else Rule(name, 0.1)
         optimizer = rule.build(weights, [torch.Size([2, 2])])
         optimizer.rate_factor = factor
-        optimizer.outer_rate = outer_rate
         optimizer.step(torch.full_like(weights, gradient))
         assert optimizer.learning_rate == 0.1
         return weights
 
     torch.testing.assert_close(step(2, 0), step(1, 0))
     torch.testing.assert_close(step(2, 1) - step(2, 0), (step(1, 1) - step(1, 0)) * (1 if name == "sgd" else 2))
-    torch.testing.assert_close((step(2, 1, 1.5) - 1) * (1 if name == "sgd" else 1.5), step(2, 1) - 1)
 
 
 @pytest.mark.parametrize(

@@ -153,5 +153,4 @@ def test_more_sites_that_split_their_batches_get_a_shorter_period():
     conditions = Conditions(10**6, 2, 0.5, 0.01, 1e8, 300, "muon", is_split=True)
     two, eight = (choose(conditions._replace(sites=sites)) for sites in (2, 8))
     assert eight.every < two.every <= 4
-    assert (two[-2:], eight[-2:]) == ((1.27, 0), (1.7, 0))
-    assert choose(conditions._replace(optimizer="adamw"))[-2:] == choose(conditions._replace(sites=1))[-2:] == (1, 0)
+    assert eight[-2:] == two[-2:] == (1, 0)

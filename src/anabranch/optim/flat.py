@@ -64,12 +64,10 @@ class FlatOptimizer:
         norm_mode: When to record the gradient's norm for `take_norm`.
         rate_factor: A factor on the learning rate of Adam and Muon. Neither a schedule nor a checkpoint sees it, and
             the weight decay of a step stays the same.
-        outer_rate: The factor by which a merge will lengthen their steps. They are shortened by it, with their decay.
     """
 
     norm_mode: NormMode = "clipped"
     rate_factor = 1.0
-    outer_rate = 1.0
     _norm: Tensor | None = None
     _partition: Partition | None = None  # If it is set, `_weights` and `_sizes` describe only this rank's slice.
 
@@ -182,7 +180,7 @@ class FlatOptimizer:
                 self._norm = norm if self._norm is None else self._norm
             elif self._needs_norm:
                 self._norm = length(gradient)
-            with self._raising_rates() if (self.rate_factor, self.outer_rate) != (1, 1) else nullcontext():
+            with self._raising_rates() if self.rate_factor != 1 else nullcontext():
                 self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
@@ -199,7 +197,7 @@ class FlatOptimizer:
         for optimizer in self._optimizers:
             for group in optimizer.param_groups if isinstance(optimizer, _NORMALIZING) else ():
                 earlier.append((group, {name: group[name] for name in ("lr", "weight_decay")}))
-                group["lr"] = group["lr"] * self.rate_factor / self.outer_rate
+                group["lr"] = group["lr"] * self.rate_factor
                 if group.get("decoupled_weight_decay", True):  # Otherwise the decay is a part of the gradient.
                     group["weight_decay"] /= self.rate_factor
         try:

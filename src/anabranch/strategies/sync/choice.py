@@ -107,7 +107,7 @@ class Conditions(NamedTuple):
         processes: Number of processes that share the work of a round in the smallest site.
         is_on_cpu: Whether the steps run on the processors that also compress and send.
         all_processes: Number of processes of all sites, each of which the coordinator serves in every round.
-        is_split: Whether the sites divide one batch. A factor on the rate then replaces the outer momentum.
+        is_split: Whether the sites divide one batch. A factor on the inner rate then replaces the outer settings.
         work_scale: The measured processor time of a round, over the one that is assumed for a typical machine.
     """
 
@@ -137,20 +137,8 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
     given = given or {}
     shared = conditions._replace(sites=max(2, conditions.sites))
     best = max(_iter_candidates(shared, given), key=lambda choice: predict_speed_up(shared, choice))
-    sites = conditions.sites
-    if conditions.is_split and moves_factor_outward(conditions.optimizer, given):
-        given = {**given, "outer_momentum": 0.0}
-    elif conditions.is_split:
-        sites = 1
+    sites = 1 if conditions.is_split else conditions.sites
     return with_outer_settings(best, sites, conditions.steps, conditions.optimizer, given)
-
-
-def moves_factor_outward(optimizer: str, given: Mapping[str, Any]) -> bool:
-    """Return whether the outer rate of split batches takes over a part of the factor on the inner rate.
-
-    The mean then moves as far, while the sites drift less far apart. That helps Muon, and harms Adam.
-    """
-    return optimizer == "muon" and not given.keys() & {"outer_learning_rate", "outer_momentum"}
 
 
 def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:

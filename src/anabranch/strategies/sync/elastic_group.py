@@ -95,7 +95,6 @@ class ElasticGroup:
         fixed: The communicator of all sites, if their number is fixed.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
         rate_factor: The factor on the inner learning rate, which makes up for the site's smaller part of the batch.
-        outer_rate: The part of that factor which the outer step applies instead.
         choice: The settings that `auto` has in force, as JSON, or "".
         proposed_choice: Those that this site proposes for the rounds after its next, or None.
         statistics: The batch-norm statistics of all sites.
@@ -123,7 +122,6 @@ class ElasticGroup:
         self.examples = examples
         self.learning_rate = 0.0
         self.rate_factor = 1.0
-        self.outer_rate = 1.0
         self.choice = ""
         self.awaits_load = False
         self.proposed_choice: str | None = None

@@ -76,7 +76,6 @@ class Rounds:
         factor = sites.rate_factor if sites and sites.steps.share else self.balancer and self.balancer.rate_factor
         if factor and self.optimizer.normalizes_steps:
             self.optimizer.rate_factor = factor
-            self.optimizer.outer_rate = sites.outer_rate if sites else 1.0
             self.task.log_metrics({"rate factor": factor})
 
     def _synchronize(self) -> None:

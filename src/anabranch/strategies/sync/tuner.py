@@ -24,7 +24,6 @@ from anabranch.strategies.sync.choice import (
     choose,
     choose_probe,
     count_round_bytes,
-    moves_factor_outward,
     predict_speed_up,
     predict_work,
 )
@@ -178,11 +177,6 @@ class Tuner(Chooser):
         self._said: Choice | None = None
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
         self._has_warned = False
-        self._publish_outer_rate()
-
-    def _publish_outer_rate(self) -> None:
-        if moves_factor_outward(self._review.conditions.optimizer, self._given):
-            self._sites.outer_rate = self.choice.outer_learning_rate
 
     def end_round(self) -> None:
         """Measure, and follow the choice of the round that has just been committed."""
@@ -193,7 +187,6 @@ class Tuner(Chooser):
         self._previous = self.choice
         if commit.choice and commit.choice != sites.choice:
             self.choice = self._parse(commit.choice)
-            self._publish_outer_rate()
             sites.choice = commit.choice
             self._stored.copy_(torch.tensor(list(commit.choice.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
         sites.proposed_choice = json.dumps(proposal._asdict()) if proposal else sites.choice or None
