@@ -29,7 +29,6 @@ from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check
 from anabranch.strategies.registry.declaration import Exchange, declared
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
-from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.strategies.sync.overlap import resolve_overlap
 from anabranch.strategies.sync.sending import PUSH_HELP, Averager, balance_option, compress_option
 from anabranch.strategies.sync.sharded_update import ShardedUpdate, can_shard
@@ -95,6 +94,8 @@ class Allreduce:
         scope = find_lockstep_scope(task.objective)
         task.keep("weights", w, scope=scope)
         optimizer = task.optimizer(self.rule, w, scope=scope)
+        from anabranch.strategies.sync.balance import LoadBalancer  # Other strategies need not load it.
+
         balancer = LoadBalancer.create(task, comm, is_requested=self.balance)
         can_overlap = not (self.balance or balancer) and self.push == GRADIENTS
         overlap = resolve_overlap(self.overlap, task.objective, comm, self.compress, possible=can_overlap)

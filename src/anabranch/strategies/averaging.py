@@ -38,7 +38,6 @@ from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.runtime.evaluation_weights import extrapolate_mean, mean_of
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.strategies.sync.outer import (
     average_updates,
     check_outer_optimizer,
@@ -125,6 +124,8 @@ class Averaging:
             return [place < n_selected for place in task.random_permutation(comm.size, round_number)]
 
         optimizer = task.optimizer(self.rule, w)
+        from anabranch.strategies.sync.balance import LoadBalancer  # Other strategies need not load it.
+
         balancer = LoadBalancer.create(task, comm, is_requested=self.balance)
         averager = Averager(
             task,

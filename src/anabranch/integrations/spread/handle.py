@@ -40,7 +40,6 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.notices import notice
-from anabranch.utils.status import announce
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
@@ -541,6 +540,8 @@ def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object])
         loops = [each for each in _open_loops if each._owner == (os.getpid(), threading.current_thread())]
     for loop in loops:
         if not loop._finished and loop._claims & {*optimizers, *places}:
+            from anabranch.utils.status import announce  # Most loops print nothing.
+
             announce(f"An earlier call of spread was left at step {loop.steps:,} without finish(), and is now closed.")
             with loop._undo, suppress(UsageError):  # The user may have converted its module meanwhile.
                 if loop._checkpoints:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import torch
 from torch import Tensor
@@ -20,10 +20,11 @@ from anabranch.data.wrapped_rows import (
     iter_row_batches,
 )
 from anabranch.errors import UsageError, flag
-from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
 
+if TYPE_CHECKING:
+    from anabranch.strategies.runtime.batch_share import BatchShare
 Draws = Literal["same", "own", "shard"]
 """The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
 
@@ -123,7 +124,7 @@ class Shard:
     largest: int = 0
     microbatches: int = 1
     step_offset: int = 0
-    share: BatchShare | None = None
+    share: "BatchShare | None" = None
 
     @classmethod
     def with_servers(
@@ -247,7 +248,7 @@ class Shard:
             else:
                 yield from self.read_batches(source, indices)
 
-    def _read_share(self, source: Rows, indices: Sequence[Tensor], share: BatchShare) -> Iterator[Batch]:
+    def _read_share(self, source: Rows, indices: Sequence[Tensor], share: "BatchShare") -> Iterator[Batch]:
         """Yield this site's part of each batch. Reading ahead begins again whenever that part has moved."""
         done = 0
         while done < len(indices):

@@ -24,7 +24,6 @@ from anabranch.errors import UsageError, flag
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.runtime.shard import StepMap
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.checksums import compute_norm
 from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.types import Batch
 from anabranch.utils.shares import LEAST_GAIN, count_pieces, divide_by_speeds
@@ -137,6 +136,8 @@ class LoadBalancer:
         if not self._share:
             take_mean(update.mul_(weight))
             return
+        from anabranch.strategies.sync.checksums import compute_norm  # It loads the package of sites.
+
         squares = torch.tensor([weight * compute_norm(update) ** 2], dtype=torch.float64)
         self._comm.allreduce(squares, "mean")
         take_mean(update.mul_(weight))

@@ -3,11 +3,14 @@
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from anabranch.optim import FlatOptimizer
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.types import Batch, Step
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sync.balance import LoadBalancer
 
 
 @dataclass(frozen=True)
@@ -28,7 +31,7 @@ class Rounds:
     optimizer: FlatOptimizer
     every: int | None
     synchronize: Callable[[], None]
-    balancer: LoadBalancer | None = None
+    balancer: "LoadBalancer | None" = None
     is_selected: Callable[[int], bool] | None = None
     descend: Callable[[Batch], float] | None = None
 

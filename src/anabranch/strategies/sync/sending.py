@@ -32,11 +32,11 @@ from anabranch.strategies.parameter_server.vectors import (
 )
 from anabranch.strategies.registry.declaration import Exchange
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.types import Batch
 from anabranch.utils.fields import option
 
 if TYPE_CHECKING:
+    from anabranch.strategies.sync.balance import LoadBalancer
     from anabranch.strategies.sync.site_mean import SiteMean
 
 
@@ -271,7 +271,7 @@ class Averager:
         *,
         overlap: bool = False,
         name: str = "unsent",
-        balancer: LoadBalancer | None = None,
+        balancer: "LoadBalancer | None" = None,
         push: Push = GRADIENTS,
         weight_by_examples: bool = False,
     ) -> None:

@@ -16,7 +16,7 @@ updates all of its own.
 import zlib
 from collections.abc import Iterator
 from contextlib import nullcontext
-from typing import Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -30,10 +30,11 @@ from anabranch.optim.partition import Partition
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.runtime.monitor import is_user_code
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.balance import LoadBalancer
 from anabranch.strategies.sync.sending import compute_label_weight
 from anabranch.types import Batch, Step
 
+if TYPE_CHECKING:
+    from anabranch.strategies.sync.balance import LoadBalancer
 MIN_BYTES = 128 << 10
 """The size of the smallest model to shard. Below it, a second exchange takes longer than the whole update."""
 
@@ -82,7 +83,9 @@ class ShardedUpdate:
         balancer: Load balancer that assigns the examples, if the task's shard does not.
     """
 
-    def __init__(self, task: Task, comm: Communicator, optimizer: FlatOptimizer, balancer: LoadBalancer | None) -> None:
+    def __init__(
+        self, task: Task, comm: Communicator, optimizer: FlatOptimizer, balancer: "LoadBalancer | None"
+    ) -> None:
         self._task, self._comm, self._optimizer, self._balancer = task, comm, optimizer, balancer
         self._own_weights = task.objective.weights
         self._movable = next((layer for layer in _iter_layers(task.objective) if isinstance(layer, Movable)), None)
