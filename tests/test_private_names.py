@@ -177,6 +177,9 @@ def test_modules_and_optimizers():
     assert (torch_compat.supports_step_hooks(optimizer), torch_compat.has_step_hooks(optimizer)) == (True, False)
     optimizer.register_step_post_hook(print)
     assert torch_compat.has_step_hooks(optimizer)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    compat.allow_scheduler_step(optimizer)
+    scheduler.step()  # Its warning would be an error here.
 
 
 @pytest.mark.slow
@@ -244,6 +247,8 @@ def test_process_groups(world):
     sharded = distribute_tensor(out, init_device_mesh("cpu", (1,)))
     assert torch_compat.is_dtensor(sharded)
     assert type(torch_compat.to_local(sharded)) is torch.Tensor
+    torch_compat.copy_whole(sharded, torch.arange(2.0))
+    assert torch_compat.to_whole(sharded).tolist() == [0, 1]
 
 
 @pytest.mark.slow
@@ -327,6 +332,8 @@ def test_datasets():
     datasets = pytest.importorskip("datasets")
     first, second = (datasets.Dataset.from_dict({"x": [value]}) for value in (1, 2))
     assert torch_compat.get_fingerprint(first) != torch_compat.get_fingerprint(second)
+    stream = first.to_iterable_dataset()
+    assert [compat.is_shuffled_stream(x) for x in (first, stream, stream.shuffle().map(dict))] == [False, False, True]
 
 
 @pytest.mark.slow

@@ -616,7 +616,7 @@ def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
         ("diloco", {"store": "https://127.0.0.1:1"}, "needs a token.*ANABRANCH_TOKEN"),
         ("diloco", {"store": "http://127.0.0.1:1"}, "https://HOST:PORT, HOST:PORT"),
         ("diloco", {"store": "127.0.0.1:1", "token": "any"}, "neither authenticated nor encrypted. Add https://"),
-        ("diloco", {"token": "any"}, "token has no effect"),
+        ("diloco", {"token": "any"}, "holds no token.*as token_file"),
     ],
 )
 @pytest.mark.core
