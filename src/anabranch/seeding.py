@@ -50,6 +50,22 @@ def global_generators(device: torch.device) -> list[torch.Generator]:
     return [torch.default_generator, generators[device.index]] if generators else [torch.default_generator]
 
 
+_script_seeds: dict[int, int] = {}  # by the seed that has replaced each
+
+
+def get_script_seed() -> int:
+    """Return torch's seed as the user's script has set it, whatever `replace_script_seed` has done since."""
+    seed = torch.initial_seed()
+    return _script_seeds.get(seed, seed)
+
+
+def replace_script_seed(seed: int, device: torch.device) -> None:
+    """Seed torch's global RNGs for `device`, without changing the order of the data in a later job of this process."""
+    _script_seeds[seed] = get_script_seed()
+    for torch_generator in global_generators(device):
+        torch_generator.manual_seed(seed)
+
+
 def seed_global_generators(seed: int, device: torch.device = _CPU) -> None:
     """Seed the global RNGs of NumPy, Python and torch.
 

@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import PrefixStore
@@ -29,6 +28,7 @@ from anabranch.integrations.spread.generators import SiteGenerators
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.integrations.spread.wrappers import find_ddp_group
+from anabranch.seeding import get_script_seed
 from anabranch.sites import (
     LOCAL,
     Coordinator,
@@ -272,7 +272,7 @@ class ElasticOptions:
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
         state = SiteState(module, membership.processes, self.averages, self.plan.changed)
         group = ElasticGroup(membership, steps, state, undo, self.examples or 1)
-        seed = torch.initial_seed()
+        seed = get_script_seed()
         group.describe_loop = lambda: group.received_loop or {"seed": seed}  # until `LoopProgress` takes over
         group.awaits_load = self.store is not None and membership.processes.any(self.plan.resumes)
         return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group)

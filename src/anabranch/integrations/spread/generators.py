@@ -6,7 +6,7 @@ import zlib
 import numpy as np
 import torch
 
-from anabranch.seeding import derive_seed, global_generators
+from anabranch.seeding import derive_seed, replace_script_seed
 from anabranch.sites import Membership, hash_text
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.status import announce
@@ -42,8 +42,7 @@ class SiteGenerators:
         if has_restored_torch:
             seeds.pop(_TORCH, None)
         if _TORCH in seeds:
-            for generator in global_generators(device):
-                generator.manual_seed(seeds[_TORCH])
+            replace_script_seed(seeds[_TORCH], device)
         if _NUMPY in seeds:
             np.random.seed(seeds[_NUMPY])
         if _PYTHON in seeds:

@@ -7,8 +7,6 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
-import torch
-
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.batches import END_OF_DATA, BatchOrder, find_length
 from anabranch.integrations.spread.passes import Passes
@@ -17,6 +15,7 @@ from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.schedule import Schedule
 from anabranch.integrations.spread.setup import Setup
 from anabranch.integrations.spread.workers import Workers
+from anabranch.seeding import get_script_seed
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
@@ -51,7 +50,7 @@ class LoopProgress:
         self._runners = runners
         self.end_training = end_training
         self.passes = Passes()
-        self.seed = torch.initial_seed()
+        self.seed = get_script_seed()
         self.own_steps = 0
         self.compares_rates = True
         self._plateaus = list[SharedPlateau]()
