@@ -318,13 +318,15 @@ def test_total_loss_of_trainer(tmp_path):
     class Scaling(transformers.TrainerCallback):
         def on_step_end(self, _args, state, _control, **_):
             if state.global_step == 3:  # The losses of two steps have been logged, and that of the third has not.
+                compat.set_unlogged_loss(trainer, 6)
                 compat.scale_total_loss(trainer, 2)
 
     arguments = transformers.TrainingArguments(
         str(tmp_path), use_cpu=True, max_steps=3, logging_steps=2, save_strategy="no", dataloader_pin_memory=False
     )
     trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"x": [1.0]}], callbacks=[Scaling()])
-    assert trainer.train().training_loss == pytest.approx(6)
+    assert trainer.train().training_loss == pytest.approx(8)
+    assert callable(getattr(trainer, compat.COUNT_INPUT_TOKENS))
 
 
 @pytest.mark.slow
@@ -377,6 +379,9 @@ def test_lightning_loops():
     class Module(BoringModel):
         def on_train_batch_end(self, _outputs, _batch, index):
             self.log("index", float(index), on_step=False, on_epoch=True)
+            self.log("of step", float(index))
+            assert compat.get_step_metrics(trainer)["of step"] == index
+            assert not compat.get_logger_connector(trainer).should_update_logs
             seen.append((compat.is_accumulating(loop), compat.has_read_all_batches(loop)))
 
         def on_train_epoch_end(self):

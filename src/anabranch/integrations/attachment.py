@@ -127,6 +127,8 @@ class Attachment:
         options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
         self.site: DDPSite | None = None
         self.is_site = names_sites(options)
+        if not self.is_site and options.pop("split_batches", None):
+            notice("split_batches has no effect, because this trainer joins no job. Pass join or token_file too.")
         # A running job replaces the weights of a site that joins it.
         self._loaded_checksums = self._compute_checksums() if self.is_site else None
         if self.is_site:

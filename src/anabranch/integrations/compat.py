@@ -146,6 +146,12 @@ RUN_EPOCH = "_run_epoch"
 FINALIZE_TRAINING = "_finalize_training"
 HAS_OWN_SCHEDULER = "_created_lr_scheduler"
 LAST_LOGGED_STEP = "_globalstep_last_logged"
+COUNT_INPUT_TOKENS = "_track_num_input_tokens"
+
+
+def set_unlogged_loss(trainer: Any, total: float) -> None:
+    """Replace the sum of the losses of the steps since the last log of `trainer`."""
+    trainer._tr_loss.fill_(total)
 
 
 def scale_total_loss(trainer: Any, factor: float) -> None:
@@ -213,6 +219,16 @@ def discard_epoch_metrics(trainer: Any) -> None:
 def get_epoch_metrics(trainer: Any) -> dict[str, Tensor]:
     """Return the running loop's metrics, which share their memory with those of the loggers and the callbacks."""
     return dict(trainer._results.metrics(on_step=False)["callback"])
+
+
+def get_logger_connector(trainer: Any) -> Any:
+    """Return the object that decides when the metrics of a training step are logged."""
+    return trainer._logger_connector
+
+
+def get_step_metrics(trainer: Any) -> dict[str, Tensor]:
+    """Like `get_epoch_metrics`, for the present training step."""
+    return dict(trainer._results.metrics(on_step=True)["callback"])
 
 
 # Schedulers

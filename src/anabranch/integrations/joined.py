@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -76,6 +76,9 @@ class JoinedTrainer:
         self.epoch_steps = own.epoch_steps and (epoch_steps or own.epoch_steps)
         if own.is_fixed and steps != own.steps:
             self.warn(f"max_steps is {own.steps:,} here, but the job takes {steps:,}, so the sites will end apart.")
+        elif self._progress.split and self.steps != own.steps:
+            if self._workers.process == 0:
+                announce(f"The job takes the {steps:,} steps of its first site, instead of this one's {own.steps:,}.")
         elif self.steps < own.steps:
             self.warn(
                 f"The job began without this site, and ends after {steps:,} steps instead of its {own.steps:,}. To let "
@@ -86,13 +89,20 @@ class JoinedTrainer:
         self._progress.compares_rates = self.steps == own.steps  # A stretched schedule moves in coarse steps.
         self._progress.set_length(self.steps, self.epoch_steps)
 
-    def make_shufflers(self, loaders: Iterable[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
+    def make_shufflers(self, loaders: Sequence[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""
+        if self._progress.split:
+            return []
+        self._progress.note_loader(loaders[0])
         seed = self._progress.seed if seed is None else seed
         shufflers = [Shuffler(loader, self._workers, undo, seed) for loader in loaders if self._reorders]
         if self._workers.process == 0 and not all(shuffler.can_shuffle for shuffler in shufflers):
             announce(FIXED_ORDER)
         return shufflers
+
+    def skip_idle_step(self) -> bool:
+        """Skip the job's next step if the site has no part of its batch, and return whether it did. Collective."""
+        return self._progress.skip_idle_step()
 
     def count_scheduler_steps(self, step: int) -> int:
         """Return how far a scheduler for the trainer's own length must move in the step that ends at `step`."""
@@ -117,9 +127,9 @@ class JoinedTrainer:
         """Wait for the weights of an evaluation that the other sites have passed, and that thus decides nothing."""
         self._progress.settle()
 
-    def average(self, metrics: Mapping[str, float], examples: float) -> dict[str, float]:
+    def average(self, metrics: Mapping[str, float], examples: float, kind: str = "mean") -> dict[str, float]:
         """Return the means of the `metrics` over the examples of all sites, or else over the sites. Collective."""
-        return self._workers.average(self._progress.steps, metrics, examples, may_lack_weights=True)
+        return self._workers.average(self._progress.steps, metrics, examples, may_lack_weights=True, kind=kind)
 
     def gather(self, kind: str, values: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the `values` of each site, by its name. Collective."""

@@ -21,6 +21,7 @@ from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Setti
 from anabranch.integrations.compat import find_averaged_model
 from anabranch.integrations.joined import JoinedTrainer
 from anabranch.integrations.lightning_site import LightningSite, measure_length
+from anabranch.integrations.lightning_split import LightningSplit
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
@@ -48,7 +49,8 @@ class SpreadCallback(Callback):
             `process_group` that has one rank of each site, DDP runs inside the sites. It may be a function without
             arguments that returns the group, which every rank calls when training starts. With `join` or `token`,
             this trainer is one site of a job. It then reads its data in an order of its own, ends with the longest
-            site, skips the steps that it has missed, and evaluates with the mean over all sites.
+            site, skips the steps that it has missed, and evaluates with the mean over all sites. With
+            `split_batches=True`, the sites instead divide the first one's batches, and so end its steps sooner.
 
     Attributes:
         replica: The result of `anabranch.spread`, or None before training begins.
@@ -91,9 +93,11 @@ class SpreadCallback(Callback):
         states = self._loaded
         self._loaded = None
         job = None
+        split = None
         if names_sites(settings.options):
             job = JoinedTrainer(measure_length(trainer), read_header(_select_state(states, trainer.global_rank)))
-            batch = getattr(trainer.train_dataloader, "batch_size", None)
+            split = LightningSplit(trainer) if settings.options.get("split_batches") else None
+            batch = None if split else getattr(trainer.train_dataloader, "batch_size", None)
             examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
             settings = settings.with_defaults(steps=job.make_plan(), examples_per_step=examples)
             averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
@@ -129,8 +133,10 @@ class SpreadCallback(Callback):
                 attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
         if job:
             with attachment.aborting():
+                if split:
+                    split.attach(attachment)
                 job.enter(attachment.replica)
-                LightningSite(attachment, job, trainer)
+                LightningSite(attachment, job, trainer, split)
 
     def on_train_batch_end(self, trainer: Trainer, _module: LightningModule, outputs: Any, *_: Any) -> None:
         """Pass the training loss on to the job's status, as often as the trainer logs."""

@@ -16,6 +16,7 @@ from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.lightning_split import LightningSplit
 from anabranch.integrations.spread.batches import Shuffler
 
 
@@ -53,7 +54,10 @@ class _Repeated:
 class LightningSite:
     """The patches of `trainer`, which last as long as `attachment`. Construction is collective."""
 
-    def __init__(self, attachment: Attachment, job: JoinedTrainer, trainer: Any) -> None:
+    def __init__(
+        self, attachment: Attachment, job: JoinedTrainer, trainer: Any, split: LightningSplit | None = None
+    ) -> None:
+        self._split = split
         self._attachment = attachment
         self._job = job
         self._trainer = trainer
@@ -76,6 +80,8 @@ class LightningSite:
         attachment.intercept(self._epoch, "update_lr_schedulers", self._update_schedulers)
         attachment.wrap(self._epoch.val_loop, "run", self._validating)
         attachment.wrap(self._epoch.val_loop, compat.END_VALIDATION, self._sharing_metrics)
+        if split:
+            attachment.wrap(compat.get_logger_connector(trainer), "on_batch_end", self._sharing_step_metrics)
         for callback in trainer.early_stopping_callbacks:
             attachment.intercept(callback, compat.SKIPS_STOPPING_CHECK, lambda check, x: check(x) or not self._is_new)
         for callback in trainer.checkpoint_callbacks:
@@ -91,6 +97,8 @@ class LightningSite:
         trainer = self._trainer
         loaders = compat.get_loaders(self._fit)
         is_fresh = loaders is not self._loaders
+        if self._split and is_fresh and self._loaders is not None:
+            self._split.reload()
         self._loaders = loaders
         if is_fresh:
             self._shufflers = self._job.make_shufflers(loaders.flattened, self._attachment.undo)
@@ -100,8 +108,12 @@ class LightningSite:
             return
         own_steps = count_steps(trainer.num_training_batches, trainer.accumulate_grad_batches)
         is_resized = own_steps not in (0, self._job.epoch_steps)
+        length = self._job.epoch_steps * trainer.accumulate_grad_batches
+        if self._split and own_steps:
+            if not is_resized and self._split.fits_epoch(own_steps):
+                length = trainer.num_training_batches
+            is_resized = True  # Nothing reads the new loader, so the workers of the user's own do not start.
         if is_resized:
-            length = self._job.epoch_steps * trainer.accumulate_grad_batches
             self._attachment.undo.callback(setattr, loaders, "flattened", loaders.flattened)
             self._attachment.undo.callback(setattr, loaders, "limits", loaders.limits)
             pairs = zip(loaders.flattened, loaders.limits, strict=True)
@@ -121,12 +133,19 @@ class LightningSite:
         self._adapt_loaders()
 
     def _advance(self, advance: Any, fetcher: Any) -> None:
-        """Train on a batch, or only count one if the job is past it."""
-        if not self._is_behind or compat.has_read_all_batches(self._epoch):
+        """Train on a batch, or only count one if the job is past it or other sites take it."""
+        split = self._split
+        if compat.has_read_all_batches(self._epoch):
+            fetcher.done |= split is not None
             advance(fetcher)
             return
+        if not self._is_behind:
+            self._job.skip_idle_step()
+        if not self._is_behind and (split is None or split.has_microbatch()):
+            advance(split or fetcher)
+            return
         fetcher.fetched += 1
-        fetcher.done = fetcher.fetched >= self._trainer.num_training_batches
+        fetcher.done = split.ends_epoch() if split else fetcher.fetched >= self._trainer.num_training_batches
         self._epoch.batch_progress.increment_by(1, is_last_batch=fetcher.done)
         if not compat.is_accumulating(self._epoch):
             self._epoch.automatic_optimization.optim_progress.optimizer.step.increment_by(1)
@@ -150,6 +169,9 @@ class LightningSite:
 
     def _end_epoch(self, end: Any) -> None:
         if not self._is_behind:
+            if self._split:
+                self._average(compat.get_epoch_metrics(self._trainer), self._split.epoch_examples, "epoch")
+                self._split.epoch_examples = 0
             end()
             self._share_stop()
             return
@@ -184,9 +206,20 @@ class LightningSite:
         trainer = self._trainer
         loaders = compat.get_loaders(self._epoch.val_loop).flattened
         examples = sum(sized_len(getattr(loader, "dataset", loader)) or 1 for loader in loaders)
-        metrics = compat.get_epoch_metrics(trainer)
+        self._average(compat.get_epoch_metrics(trainer), examples, "mean")
+
+    @contextmanager
+    def _sharing_step_metrics(self) -> Iterator[None]:
+        is_due = compat.get_logger_connector(self._trainer).should_update_logs and self._trainer.training
+        if self._split and is_due and not (self._is_behind or compat.is_accumulating(self._epoch)):
+            self._average(compat.get_step_metrics(self._trainer), self._split.step_examples, "loss")
+        yield
+
+    def _average(self, metrics: dict[str, Any], examples: float, kind: str) -> None:
+        """Replace the `metrics` in place with their means over the sites, from a poll of that `kind`."""
         metrics = {name: x for name, x in metrics.items() if x.is_floating_point() and x.numel() == 1}
-        for name, mean in self._job.average({name: float(x) for name, x in metrics.items()}, examples).items():
+        numbers = {name: float(x) for name, x in metrics.items()}
+        for name, mean in self._job.average(numbers, examples, kind).items():
             metrics[name].fill_(mean)
 
     def _share_stop(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
@@ -30,6 +31,7 @@ from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.joined import JoinedTrainer
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.schedule import advance_scheduler
+from anabranch.integrations.trainer_split import TrainerSplit
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
@@ -78,8 +80,16 @@ class TrainerSite:
     It keeps its own epochs for its data, but logs, evaluates and saves at the ends of the job's.
     """
 
-    def __init__(self, attachment: Attachment, job: JoinedTrainer, call: TrainingCall, loader: Any) -> None:
+    def __init__(
+        self,
+        attachment: Attachment,
+        job: JoinedTrainer,
+        call: TrainingCall,
+        loader: Any,
+        split: TrainerSplit | None = None,
+    ) -> None:
         trainer = call.trainer
+        self._split = split
         self._attachment = attachment
         self._job = job
         self._call = call
@@ -147,6 +157,8 @@ class TrainerSite:
                 epochs_trained=step // epoch_steps,
                 steps_trained_in_current_epoch=step % epoch_steps * trainer.args.gradient_accumulation_steps,
             )
+        if self._split:
+            self._split.share_loss()
         if trainer.args.load_best_model_at_end:
             self._agree_on_best()
         steps = state.global_step - self._first_step
@@ -174,12 +186,17 @@ class TrainerSite:
         arguments = dict(zip(inspect.signature(run_epoch).parameters, args, strict=False)) | kwargs
         self._epoch_arguments = arguments
         trainer = self._trainer
-        reached = self._attachment.replica.steps
         end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"]
+        while self._attachment.replica.steps < end and self._job.skip_idle_step():
+            pass  # The trainer would take an epoch without any batch for the end of its data.
+        reached = self._attachment.replica.steps
         if not (trainer.state.global_step < end <= reached or reached >= trainer.state.max_steps):
             for shuffler in self._shufflers:
                 shuffler.shuffle(arguments["epoch"])
-            run_epoch(*args, **kwargs)
+            if self._split:  # The trainer must not read or reseed its own loader.
+                unread: Any = range(arguments["steps_in_epoch"])
+                arguments["train_dataloader"] = DataLoader(unread)
+            run_epoch(**arguments)
             return
         self._skip(min(end, reached) - trainer.state.global_step)
         if trainer.control.should_training_stop:  # The last evaluation and checkpoint are still due.
@@ -187,12 +204,16 @@ class TrainerSite:
             self._evaluate_and_save()
 
     def _get_or_skip_batches(self, get_batches: Any, *args: Any, **kwargs: Any) -> Any:
-        batches = get_batches(*args, **kwargs)
+        batches = None if self._split else get_batches(*args, **kwargs)
+        if not self._is_behind:
+            self._job.skip_idle_step()
         if self._is_behind:
             self._skip(1)
             self._end_skipping()
             return [], None
-        return ([], None) if self._trainer.control.should_training_stop else batches
+        if self._trainer.control.should_training_stop:
+            return [], None
+        return self._split.get_batches(get_batches, *args) if self._split else batches
 
     def _end_skipping(self) -> None:
         """Once the trainer has caught up, evaluate if that was due. The other sites may wait for its metrics."""
@@ -228,6 +249,8 @@ class TrainerSite:
         self._last_step = step
         is_last = step >= state.max_steps
         has_other_epochs = self._job.epoch_steps != self._job.own.epoch_steps
+        if self._split and self._job.epoch_steps and (has_other_epochs or self._skipped):
+            state.epoch = step / self._job.epoch_steps
         for action, strategy, every in (
             ("should_log", args.logging_strategy, state.logging_steps),
             ("should_evaluate", args.eval_strategy, state.eval_steps),
@@ -303,6 +326,9 @@ class TrainerSite:
             numbers = {name: float(x) for name, x in logs.items() if _is_number(x) and not name.endswith(_TIMES)}
             logs.update(self._job.average(numbers, self._examples))
             self._examples = None
+        if self._split and "loss" in logs:
+            replica = self._attachment.replica
+            logs.update(batch_share=replica.batch_share, rate_factor=replica.rate_factor)
         log(logs, *args, **kwargs)
 
     def _agree_on_best(self) -> None:

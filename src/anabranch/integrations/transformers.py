@@ -23,6 +23,7 @@ from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.integrations.trainer_patches import TrainerSite, TrainingCall, get_state_path, patch_trainer
+from anabranch.integrations.trainer_split import TrainerSplit
 from anabranch.strategies.registry.parser import StrategyLike
 
 __all__ = ["SpreadCallback"]
@@ -43,7 +44,8 @@ class SpreadCallback(TrainerCallback):
             `process_group` that has one rank of each site, DDP runs inside the sites. It may be a function without
             arguments that returns the group, which every rank calls when training starts. With `join` or `token`,
             this trainer is one site of a job. It then reads its data in an order of its own, ends with the longest
-            site, skips the steps that it has missed, and evaluates with the mean over all sites.
+            site, skips the steps that it has missed, and evaluates with the mean over all sites. With
+            `split_batches=True`, the sites instead divide the first one's batches, and so end its steps sooner.
 
     Attributes:
         replica: The result of `anabranch.spread`, or None before training begins.
@@ -100,14 +102,16 @@ class SpreadCallback(TrainerCallback):
         settings = self._settings
         epoch_steps = count_steps(len(loader), args.gradient_accumulation_steps) if has_length(loader) else 0
         job = None
+        split = None
         if names_sites(settings.options):
             if not hasattr(trainer, RUN_EPOCH):
                 raise UsageError("SpreadCallback with store or survive needs a newer Trainer. Upgrade transformers.")
             header = read_header(_read_state(checkpoint, args.process_index))
             job = JoinedTrainer(Length(state.max_steps, epoch_steps, args.max_steps > 0), header)
+            split = TrainerSplit(trainer, loader) if settings.options.get("split_batches") else None
             batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
             settings = settings.with_defaults(
-                steps=job.make_plan(objects.get("processing_class")), examples_per_step=batch
+                steps=job.make_plan(objects.get("processing_class")), examples_per_step=None if split else batch
             )
         attachment = Attachment(
             settings,
@@ -126,8 +130,10 @@ class SpreadCallback(TrainerCallback):
         patch_trainer(attachment, call)
         if job:
             with attachment.aborting():
+                if split:
+                    split.attach(attachment)
                 job.enter(attachment.replica)
-                self._site = TrainerSite(attachment, job, call, loader)
+                self._site = TrainerSite(attachment, job, call, loader, split)
 
 
 def _read_state(checkpoint: str | None, rank: int) -> bytes | None:

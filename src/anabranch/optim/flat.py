@@ -29,12 +29,33 @@ Shapes = Sequence[torch.Size]
 AHEAD = "ahead"
 """The optimizer state key for η μ (learning rate times momentum) of the last Nesterov step."""
 
-_NORMALIZING = (torch.optim.Adam, getattr(torch.optim, "Muon", torch.optim.Adam))  # torch has Muon since 2.9.
 _SKIPPED = "skipped"  # The key in Adam's state for the number of steps that each parameter has skipped.
 
 
 def _is_per_weight(name: str, state: Tensor) -> bool:
     return bool(state.dim()) and name != _SKIPPED
+
+
+def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether `optimizer` is a kind of Adam or Muon. Those of other libraries share only their names."""
+    return any(name in kind.__name__.lower() for kind in type(optimizer).__mro__ for name in ("adam", "muon"))
+
+
+@contextmanager
+def raising_rates(optimizers: Sequence[torch.optim.Optimizer], factor: float) -> Iterator[None]:
+    """Multiply the learning rates of the normalizing `optimizers` by `factor`, and keep the weight decay of a step."""
+    earlier = []
+    for group in (group for each in optimizers if is_normalizing(each) for group in each.param_groups):
+        earlier.append((group, {name: group[name] for name in ("lr", "weight_decay") if name in group}))
+        group["lr"] = group["lr"] * factor
+        # A decay that is not decoupled is a part of the gradient.
+        if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
+            group["weight_decay"] = group["weight_decay"] / factor
+    try:
+        yield
+    finally:
+        for group, values in earlier:
+            group.update(values)
 
 
 @dataclass(frozen=True)
@@ -180,7 +201,7 @@ class FlatOptimizer:
                 self._norm = norm if self._norm is None else self._norm
             elif self._needs_norm:
                 self._norm = length(gradient)
-            with self._raising_rates() if self.rate_factor != 1 else nullcontext():
+            with raising_rates(self._optimizers, self.rate_factor) if self.rate_factor != 1 else nullcontext():
                 self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
@@ -189,22 +210,7 @@ class FlatOptimizer:
     @property
     def normalizes_steps(self) -> bool:
         """Whether `rate_factor` has any effect."""
-        return any(isinstance(each, _NORMALIZING) for each in self._optimizers)
-
-    @contextmanager
-    def _raising_rates(self) -> Iterator[None]:
-        earlier = []
-        for optimizer in self._optimizers:
-            for group in optimizer.param_groups if isinstance(optimizer, _NORMALIZING) else ():
-                earlier.append((group, {name: group[name] for name in ("lr", "weight_decay")}))
-                group["lr"] = group["lr"] * self.rate_factor
-                if group.get("decoupled_weight_decay", True):  # Otherwise the decay is a part of the gradient.
-                    group["weight_decay"] /= self.rate_factor
-        try:
-            yield
-        finally:
-            for group, values in earlier:
-                group.update(values)
+        return any(map(is_normalizing, self._optimizers))
 
     @property
     def _decay(self) -> float:

@@ -546,6 +546,20 @@ class Membership:
         steps, epoch_steps = self._ask_in_first_process(self.protocol.polling.agree_on_length)
         return steps, epoch_steps
 
+    def agree_on_recipe(self, own: list[int], *, is_settled: bool) -> list[Any]:
+        """Return the recipe of a loop's job, as `Polling.agree_on_recipe` does."""
+        ask = partial(self.protocol.polling.agree_on_recipe, own, is_settled=is_settled)
+        return list(self._ask_in_first_process(ask))
+
+    def report_examples(self, count: int) -> None:
+        """Publish the size of the site's training data."""
+        self.protocol.client.update_status(examples=count)
+
+    def list_other_examples(self) -> set[int | None]:
+        """Return the sizes that the other sites of the last round have published."""
+        others = self.last.arrivals.keys() - {self.settings.site} if self.last else ()
+        return {self.protocol.client.get_heartbeat(site).status.examples for site in others}
+
     def _ask_in_first_process(self, ask: Callable[[], object]) -> Any:
         began = self._system.now()
         future = self._system.start(lambda: json.dumps(None if self.processes.rank else ask()))

@@ -81,6 +81,8 @@ class UserLoop(Objective):
         finishing: Whether the user's loop has ended.
     """
 
+    normalizes_steps = False  # `RaisedRates` applies the factor of split batches to the user's optimizers.
+
     def __init__(
         self,
         flat: FlatParameters,
@@ -213,6 +215,7 @@ def find_cudnn_parameters(module: nn.Module, parameters: Sequence[nn.Parameter])
 class _SizedShard:
     examples: int
     seed: int = 0
+    share: None = None
 
     def __len__(self) -> int:
         return self.examples
@@ -232,9 +235,10 @@ class UserLoopTask(Task):
         examples: int | None,
         restored: TaskState,
         get_total: Callable[[], int] = int,
+        share: object = None,
     ) -> None:
         self._get_total = get_total
-        shard = SimpleNamespace(seed=0) if examples is None else _SizedShard(examples)
+        shard = SimpleNamespace(seed=0, share=share) if examples is None else _SizedShard(examples)
         super().__init__(loop, cast(Shard, shard), FixedEpochs(sys.maxsize), restored=restored)
         self.eval_every = 1  # the loop may evaluate after any step
         self._loop = loop

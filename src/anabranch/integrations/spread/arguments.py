@@ -114,6 +114,14 @@ def check_examples(examples: int | None, strategy: Strategy) -> None:
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
 
 
+def check_split(split_batches: object, examples: int | None, examples_per_step: int | None) -> None:
+    if not isinstance(split_batches, bool | None):
+        raise UsageError(f"split_batches must be True or False, got {split_batches!r}.")
+    if split_batches and (examples or examples_per_step):
+        name = "examples" if examples else "examples_per_step"
+        raise UsageError(f"With split_batches, each site counts by its share, and not by {name}. Remove one of them.")
+
+
 def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> None:
     name = catalogue.name_of(strategy)
     for optimizer in optimizers:

@@ -1,7 +1,7 @@
 """An order of the data for each site and process, from loaders and samplers that know nothing of sites."""
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain, islice
@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import is_shuffled_stream
+from anabranch.integrations.samplers import END_OF_DATA, find_length, get_loader_options, iter_samplers, list_seed_names
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import derive_seed, generator
 from anabranch.utils.notices import notice
@@ -22,12 +23,6 @@ FIXED_ORDER = (
     "Anabranch cannot reorder the training data, so workers with the same data would take identical batches. Give "
     "each its own data, or use a DataLoader that shuffles."
 )
-_LOADER_OPTIONS = (
-    *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
-    *("prefetch_factor", "persistent_workers"),
-)
-END_OF_DATA = object()
-"""The mark that `BatchOrder.iter_batches` yields after each pass over the data."""
 
 
 class Shuffler:
@@ -37,11 +32,11 @@ class Shuffler:
     """
 
     def __init__(self, loader: object, workers: Workers, undo: ExitStack, seed: int = 0) -> None:
-        self._samplers = list({id(each): each for each in _iter_samplers(loader)}.values())
+        self._samplers = list({id(each): each for each in iter_samplers(loader)}.values())
         parts = [getattr(each, name, None) for each in self._samplers for name in ("rank", "process_index")]
         is_divided = workers.differ(sum(part for part in parts if isinstance(part, int)))
         self._parts = (workers.site_seed,) if is_divided else (workers.site_seed, workers.process_seed, seed)
-        self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in _list_seed_names(x)]
+        self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in list_seed_names(x)]
         for entry in self._seeds:
             undo.callback(setattr, *entry)
         self._streams = [each for each in _iter_datasets(loader) if workers.site_seed and is_shuffled_stream(each)]
@@ -86,29 +81,6 @@ def _iter_datasets(owner: object) -> Iterator[Any]:
         yield from _iter_datasets(dataset)
 
 
-def _iter_samplers(owner: object) -> Iterator[Any]:
-    samplers = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
-    for name, value in getattr(owner, "__dict__", {}).items():
-        if name.endswith("samplers") and isinstance(value, Sequence | Mapping):
-            samplers += value.values() if isinstance(value, Mapping) else value
-    for sampler in samplers:
-        if sampler is not None and sampler is not owner:
-            yield sampler
-            yield from _iter_samplers(sampler)
-
-
-def _list_seed_names(sampler: object) -> list[str]:
-    """Return the attributes that decide the order of `sampler`, by the conventions of torch and Accelerate."""
-    if not getattr(sampler, "shuffle", True):
-        return []
-    names = [name for name in ("initial_seed", "seed") if isinstance(getattr(sampler, name, None), int)][:1]
-    source = getattr(sampler, "generator", "")
-    # TRL's samplers have a seed, but read it only once.
-    if isinstance(source, torch.Generator) or (source is None and not names):
-        names.append("generator")
-    return names
-
-
 class _Rest:
     """A batch sampler that yields its `batches` without the first `skipped`. Both change between passes."""
 
@@ -130,6 +102,7 @@ class BatchOrder:
     def __init__(
         self, loader: Any, workers: Workers, seed: int, *, keep_order: bool = False, permutes_batches: bool = False
     ) -> None:
+        self.length = find_length(loader)
         self._loader = loader
         self._workers = workers
         self._keep_order = keep_order
@@ -202,8 +175,7 @@ class BatchOrder:
             return loader, 0
         self._rest.skipped = skipped
         if self._copy is None:  # One copy serves all passes, so that persistent workers start once.
-            options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
-            self._copy = DataLoader(loader.dataset, batch_sampler=self._rest, **options)
+            self._copy = DataLoader(loader.dataset, batch_sampler=self._rest, **get_loader_options(loader))
         return self._copy, skipped
 
 
@@ -231,11 +203,3 @@ def _has_indices(loader: Any) -> bool:
 
 def _is_sequential(loader: Any) -> bool:
     return type(loader) is DataLoader and type(loader.sampler) is SequentialSampler and bool(loader.batch_size)
-
-
-def find_length(loader: object) -> int:
-    """Return the length of `loader`, or 0 if it has none."""
-    try:
-        return len(loader) if isinstance(loader, Sized) else 0
-    except TypeError:  # a DataLoader of a stream
-        return 0

@@ -27,10 +27,12 @@ from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.generators import SiteGenerators
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
+from anabranch.integrations.spread.workers import is_tensor_parallel
 from anabranch.integrations.spread.wrappers import find_ddp_group
 from anabranch.seeding import get_script_seed
 from anabranch.sites import (
     LOCAL,
+    SPLIT_BATCHES,
     Coordinator,
     JobDefinition,
     Lobby,
@@ -70,6 +72,7 @@ _REMEDIES = {
     "replica.prepare may leave steps out",
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
     "the value of ": "Give all sites the same values in agree",
+    SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
     "the tokenizer": "Load the same tokenizer at all sites",
     "the chat template": "Load the same tokenizer at all sites",
 }
@@ -102,6 +105,7 @@ class ElasticOptions:
     plan: LoopPlan = field(default_factory=LoopPlan)
     start_sites: int | None = None
     averages: Averages | None = None
+    split_batches: bool = False
 
     @property
     def _option(self) -> str:
@@ -127,6 +131,8 @@ class ElasticOptions:
             raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
         describe_strategy(strategy, self._option, may_be_fixed=not self.survive)
         if exchange_of(strategy).sites == "fixed":
+            if self.split_batches:
+                raise UsageError("split_batches needs a strategy whose sites may fail and join. Use 'auto'.")
             check_fixed_options(self.min_replicas, self.deadline, self.store, self.start_sites)
         elif len(optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
@@ -245,10 +251,12 @@ class ElasticOptions:
         strategy: Strategy,
         launch: CommonLaunch | None = None,
     ) -> Membership:
+        if self.split_batches and is_tensor_parallel(module):
+            raise UsageError("split_batches does not work with tensor parallelism. Use fully_shard or DDP in the site.")
         averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
         changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
         definition = JobDefinition(
-            {"model": LOCAL, "optimizer": LOCAL, **list_strategy_values(strategy)},
+            {"model": LOCAL, "optimizer": LOCAL, SPLIT_BATCHES: self.split_batches, **list_strategy_values(strategy)},
             describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module),
             describe_meaning(module, processes.allreduce, changing) | dict(self.plan.properties),
         )
@@ -268,7 +276,7 @@ class ElasticOptions:
         )
 
     def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
-        steps = JobSteps(membership, self.examples_per_step or 0)
+        steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
         state = SiteState(module, membership.processes, self.averages, self.plan.changed)
         group = ElasticGroup(membership, steps, state, undo, self.examples or 1)

@@ -35,6 +35,7 @@ from anabranch.integrations.spread.wrappers import (
 )
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
+from anabranch.optim.flat import is_normalizing
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
@@ -89,6 +90,7 @@ class Spread:
         steps: int = 0,
         averages: "Averages | None" = None,
         places: Collection[object] = (),
+        split_batches: bool | None = None,
     ) -> None:
         self.comm = comm
         self.strategy = strategy
@@ -106,9 +108,13 @@ class Spread:
         setup = Setup(
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
-        setup = replace(setup, averages=averages)
+        setup = replace(setup, averages=averages, has_chosen_split=split_batches is not None)
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes)
+        if split_batches:
+            from anabranch.integrations.split.loop import LoopSplit  # It loads the package `sites`.
+
+            setup = replace(setup, split=LoopSplit(sites, setup.site_processes))
         setup.events.total_steps = steps
         self._setup = setup
         with torch.no_grad():
@@ -127,6 +133,8 @@ class Spread:
         for runner in self._runners:
             self._undo.callback(runner.flat.release)
             self._undo.enter_context(runner.hooked())
+        if setup.split:
+            setup.split.hook(module, setup.optimizers, self._undo)
         with self._guard():
             torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
             no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
@@ -170,6 +178,17 @@ class Spread:
         return min(runner.steps for runner in self._runners)
 
     @property
+    def batch_share(self) -> float:
+        """The fraction of each batch that this site now takes. It is 1 without `split_batches`."""
+        return self._setup.split.share.fraction if self._setup.split else 1.0
+
+    @property
+    def rate_factor(self) -> float:
+        """The factor on the learning rate of Adam and Muon that makes up for that fraction, within each step."""
+        applies = any(map(is_normalizing, self._setup.optimizers))
+        return self._elastic_group.rate_factor if self._elastic_group and applies else 1.0
+
+    @property
     def membership_log(self) -> Sequence[Mapping[str, Any]]:
         """A list with an entry for each synchronization round of this site, and for each time it joined a running job.
 
@@ -207,6 +226,8 @@ class Spread:
         It yields one pass each time, in an order of this worker's own. A pass is as long as the longest loader of the
         workers that start the job, and the others repeat their data. If this worker resumes or joins late, the passes
         that the job has finished are empty, so a scheduler that steps after each epoch reaches the right rate.
+
+        With `split_batches`, all sites have one order, and the loader yields this process's part of each batch.
 
         Args:
             loader: The training batches, such as a `DataLoader`, a list or a stream.
@@ -327,7 +348,7 @@ class Spread:
             if not self._runners[0].has_ended:
                 self._end_training()
                 return
-            # The loop has gone on after its last step.
+            # The loop has continued after its last step.
             if self._elastic_group:
                 self._elastic_group.closing.share_late_changes()
             elif self._setup.averages:

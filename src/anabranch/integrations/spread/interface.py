@@ -22,6 +22,7 @@ from anabranch.integrations.spread.arguments import (
     DEFAULT_STRATEGY,
     check_examples,
     check_optimizers,
+    check_split,
     group_parameters,
     resolve_strategy,
     with_optimizer_name,
@@ -34,6 +35,7 @@ from anabranch.integrations.spread.state import STATE_FORMAT as STATE_FORMAT
 from anabranch.integrations.spread.wrappers import (
     NoSyncHook,
     check_module,
+    find_ddp_group,
     find_fsdp_modules,
     unwrap_optimizers,
 )
@@ -82,6 +84,7 @@ def spread(
     start_sites: int | None = None,
     deadline: float | None = None,
     examples_per_step: int | None = None,
+    split_batches: bool | None = None,
     world: World = "auto",
     min_replicas: int | None = None,
     **options: Any,
@@ -156,6 +159,8 @@ def spread(
             job's step. One that does not answer is dropped, and rejoins. Default: no limit.
         examples_per_step: Number of examples that the whole site trains on in a step. If all sites pass it, their
             updates are weighted by it.
+        split_batches: Whether the sites divide each batch of `Spread.prepare` or `Spread.batches` by their speeds, so
+            that the same steps end sooner. All sites must pass it. By default, each adds a batch of its own.
         world: Deprecated name of `backend`.
         min_replicas: Deprecated name of `min_sites`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
@@ -198,10 +203,12 @@ def spread(
         if isinstance(strategy, DefaultStr) and (survive or store is not None):
             from anabranch.integrations.spread.elastic import choose_site_strategy
 
-            strategy = choose_site_strategy(store, None if start_sites else min_sites, deadline, options)
+            fixed_sites = None if start_sites or split_batches else min_sites
+            strategy = choose_site_strategy(store, fixed_sites, deadline, options)
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy)
+        check_split(split_batches, examples, examples_per_step)
         if store is not None:
             check_optimizers(optimizers, resolved_strategy)
         check_module(module)
@@ -237,6 +244,7 @@ def spread(
                     examples_per_step,
                     start_sites=start_sites,
                     averages=copies,
+                    split_batches=bool(split_batches),
                 )
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
             name = elastic.find_name() if elastic else ""
@@ -290,6 +298,11 @@ def spread(
             if elastic and survive and comm.size > 1:
                 joined = elastic.start_job(module, resolved_strategy, shards, comm, launch, undo)
                 comm = joined.comm
+            if split_batches and not joined and (comm.size > 1 or shards or find_ddp_group(module)):
+                raise UsageError(
+                    "split_batches divides a batch among sites, but these ranks have joined no job. Pass join, "
+                    "token_file or survive=True, or remove split_batches."
+                )
             replica = Spread(
                 module,
                 optimizers,
@@ -306,8 +319,9 @@ def spread(
                 steps=managed.plan.steps if managed else 0,
                 averages=copies,
                 places=places,
+                split_batches=split_batches,
             )
-            if managed or joined:
+            if managed or joined or split_batches:
                 start_managing(replica, managed, joined)
             return replica
 

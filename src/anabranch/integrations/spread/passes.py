@@ -17,7 +17,7 @@ class Passes:
         turn: The number of the loop's present pass.
         number: The number of the latest pass that the job is known to have begun.
         start: The step at which that began.
-        is_behind: Whether the job has gone on since the end of the loop's present pass.
+        is_behind: Whether the job has taken steps since the end of the loop's present pass.
     """
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class Passes:
         self.is_behind = False
         self._measured = [0, 0]  # the length and the steps of the last pass without skipped steps
         self._paces = Counter[float]()
-        self._told_pace = 0.0
+        self._restored_pace = 0.0
         self._open_batches = 0
         self._deferred = list[tuple[float, Callable[[], None]]]()
 
@@ -37,7 +37,7 @@ class Passes:
         """The usual number of batches in a step."""
         if self._paces:
             return self._paces.most_common(1)[0][0]
-        return self._told_pace or self._open_batches + 1
+        return self._restored_pace or self._open_batches + 1
 
     def describe(self) -> dict[str, Any]:
         """Return the job's place, for a checkpoint or a newcomer."""
@@ -49,7 +49,7 @@ class Passes:
         self.number = state["number"]
         self.start = state["start"]
         self.lengths[: len(state["lengths"])] = state["lengths"]
-        self._told_pace = state["pace"]
+        self._restored_pace = state["pace"]
         self._measured = state["measured"]
 
     def count_batch(self, steps: int) -> None:

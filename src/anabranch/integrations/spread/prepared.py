@@ -5,13 +5,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import torch
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import allow_scheduler_step
-from anabranch.integrations.spread.batches import END_OF_DATA, BatchOrder, find_length
+from anabranch.integrations.samplers import END_OF_DATA, find_length
+from anabranch.integrations.spread.batches import BatchOrder
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import Setup
 from anabranch.models.state import ModuleState
@@ -19,6 +20,9 @@ from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
+
+if TYPE_CHECKING:
+    from anabranch.integrations.split.batches import SplitOrder
 
 T = TypeVar("T")
 _MAX_SPARE_PASSES = 10_000
@@ -29,7 +33,7 @@ class _Source:
     """A user's `loader` with its `order` and its `own_length`. `index` is its place in `Passes.lengths`."""
 
     loader: Any
-    order: BatchOrder
+    order: "BatchOrder | SplitOrder"
     own_length: int
     index: int
     stream: Iterator[Any] | None = None  # A stream continues in the next pass, since it may be endless.
@@ -113,25 +117,33 @@ class Epochs:
         earlier = next((each for each in self._sources if each.own_length == own_length), None)
         if earlier and getattr(earlier.loader, "dataset", None) is getattr(loader, "dataset", None):
             earlier.order.close()
-        order = BatchOrder(loader, progress.workers, progress.seed, keep_order=keep_order, permutes_batches=True)
-        source = _Source(loader, order, own_length, earlier.index if earlier else len(self._sources))
+        index = earlier.index if earlier else len(self._sources)
+        order: BatchOrder | SplitOrder
+        if progress.split:
+            order = progress.open_split(loader, index)
+        else:
+            order = BatchOrder(loader, progress.workers, progress.seed, keep_order=keep_order, permutes_batches=True)
+            progress.note_loader(loader)
+            if not earlier:
+                order.report()
+        source = _Source(loader, order, own_length, index)
         self._sources[source.index : source.index + 1] = [source]
         if not earlier:
-            order.report()
             self._agree_on_length(source)
         return PreparedLoader(self, source)
 
     def _agree_on_length(self, source: _Source) -> None:
         workers = self._progress.workers
+        own_length = source.order.length
         if source.index == len(self._passes.lengths):
             with self._setup.guard():
-                [length] = workers.max(self._setup.steps_per_epoch or source.own_length)
+                [length] = workers.max(self._setup.steps_per_epoch or own_length)
                 answers = workers.gather("pass", self._progress.steps, {"length": length})
             self._passes.lengths.append(int(max(each["length"] for each in answers.values())))
         length = self.count_batches(source)
-        if source.own_length not in (0, length):
-            effect = "repeats some of its data" if length > source.own_length else "needs several passes for its data"
-            text = f"A pass of the job has {length:,} batches, and this loader {source.own_length:,}, so it {effect}."
+        if own_length not in (0, length):
+            effect = "repeats some of its data" if length > own_length else "needs several passes for its data"
+            text = f"A pass of the job has {length:,} batches, and this loader {own_length:,}, so it {effect}."
             self._say_once(announce, text)
 
     def count_batches(self, source: _Source) -> int:
@@ -140,7 +152,7 @@ class Epochs:
             return find_length(source.loader)
         length = self._passes.lengths[source.index]
         if self._setup.steps_per_epoch and source.own_length:
-            return math.ceil(source.own_length * length / self._setup.steps_per_epoch)
+            return math.ceil(source.order.length * length / self._setup.steps_per_epoch)
         return length
 
     def set_turn(self, epoch: int) -> None:
@@ -253,7 +265,7 @@ class Epochs:
         text = f"The job has ended after its {steps:,} steps, so further passes over the loader are empty."
         if self._spare_passes > _MAX_SPARE_PASSES:
             raise UsageError(f"{text} End the loop when replica.steps reaches that number, or use replica.batches.")
-        self._say_once(notice, f"{text} To train in all epochs, raise steps or leave it out.")
+        self._say_once(notice, f"{text} To train in all epochs, raise or remove steps.")
 
     def _iter_training_pass(self, source: _Source) -> Iterator[Any]:
         progress = self._progress
@@ -274,7 +286,9 @@ class Epochs:
                 break
             if 0 < self.count_batches(source) <= target and not (counts_steps and taken):
                 break
-            if batches is None:
+            if progress.skip_idle_step():
+                continue
+            if batches is None or (progress.split and has_jumped):
                 batches = self._open(source, target)
                 position = target
             batch = next(islice(batches, max(0, target - position), None), END_OF_DATA)
@@ -330,9 +344,13 @@ class Epochs:
         """Return the batches from the place `skipped` in the present pass. They end only if its length is unknown."""
         passes = self._passes
         length = self.count_batches(source)
-        if own_length := source.own_length:
+        if own_length := source.order.length:
             stride = length if length < own_length else math.ceil(length / own_length) * own_length
             batches = source.order.iter_batches(*divmod(passes.turn * stride + skipped, own_length))
+        elif length and self._progress.split:  # All sites must be at one place in the stream.
+            by_steps = round(self._progress.steps * passes.pace)
+            drawn = by_steps if self._setup.steps_per_epoch else passes.turn * length + skipped
+            batches = source.order.iter_batches(0, drawn)
         elif length:
             source.stream = source.stream or source.order.iter_batches(0, round(self._progress.steps * passes.pace))
             batches = source.stream

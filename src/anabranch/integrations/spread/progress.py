@@ -5,10 +5,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.batches import END_OF_DATA, BatchOrder, find_length
+from anabranch.integrations.samplers import END_OF_DATA
+from anabranch.integrations.spread.batches import BatchOrder
 from anabranch.integrations.spread.passes import Passes
 from anabranch.integrations.spread.plateau import SharedPlateau
 from anabranch.integrations.spread.runner import Runner
@@ -18,6 +19,9 @@ from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import get_script_seed
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
+
+if TYPE_CHECKING:
+    from anabranch.integrations.split.batches import SplitOrder
 
 _MAX_IDLE_BATCHES = 100_000
 
@@ -40,6 +44,7 @@ class LoopProgress:
         seed: The job's seed, from which the orders of the data follow.
         own_steps: The steps that the loop has itself taken since `spread`.
         compares_rates: Whether the sites should have the same schedule.
+        split: The division of the batches, with `split_batches`.
     """
 
     def __init__(self, setup: Setup, runners: Sequence[Runner], end_training: Callable[[], None]) -> None:
@@ -53,6 +58,8 @@ class LoopProgress:
         self.seed = get_script_seed()
         self.own_steps = 0
         self.compares_rates = True
+        self.split = setup.split
+        self._advice = None
         self._plateaus = list[SharedPlateau]()
         self._first_rate = 0.0
         self._thread = threading.current_thread()
@@ -67,6 +74,9 @@ class LoopProgress:
         setup.events.before_step = self._begin_step
         setup.events.after_step = self._end_step
         if sites := setup.elastic_group:
+            from anabranch.integrations.spread.advice import SplitAdvice  # It loads the package `sites`.
+
+            self._advice = SplitAdvice(sites, is_wanted=not setup.has_chosen_split)
             self._first_rate = self._read_rates()[0]
             sites.describe_loop = self._describe_for_newcomer
             sites.read_rates = self._read_rates
@@ -105,7 +115,7 @@ class LoopProgress:
         """Return the loop's place, for its checkpoint."""
         self._take_received()
         place: dict[str, Any] = {"idle_steps": [runner.idle_steps for runner in self._runners]}
-        if self.passes.lengths:
+        if self.passes.lengths or self.split:
             place |= {"passes": self.passes.describe(), "per_pass": [x.is_per_pass for x in self.schedules]}
         return place
 
@@ -187,18 +197,61 @@ class LoopProgress:
             )
         self.confirm_entry()
         self.end_if_due()
+        if self.split:
+            yield from self._iter_split_batches(loader)
+            return
+        self.note_loader(loader)
         self._batches += max(0, self.steps - self._counted_steps)  # A site that returns repeats no batch.
         self._counted_steps = self.steps
         with closing(BatchOrder(loader, self.workers, self.seed)) as order:
             if not self.has_ended:
                 order.report()
-            length = find_length(loader)
-            turn, skipped = divmod(self._batches, length) if length else (0, self._batches)
+            turn, skipped = divmod(self._batches, order.length) if order.length else (0, self._batches)
             batches = order.iter_batches(turn, skipped)
             while not self.has_ended:
                 if (batch := next(batches)) is not END_OF_DATA:
                     self._batches += 1
                     yield from self._yield_batch(batch, may_alternate=True)
+
+    def _iter_split_batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        with closing(self.open_split(loader)) as order:
+            batches: Iterator[Any] = iter(())
+            skipped_steps = None
+            while not self.has_ended:
+                if self.skip_idle_step():
+                    continue
+                if skipped_steps != (skipped_steps := self.steps - self.own_steps):
+                    self._take_received()
+                    batches = order.iter_batches(0, order.count_batches(self.steps, self.passes.pace))
+                if (batch := next(batches)) is not END_OF_DATA:
+                    own_steps = self.own_steps
+                    yield from self._yield_batch(batch, may_alternate=True)
+                    self.passes.count_batch(self.own_steps - own_steps)
+
+    def open_split(self, loader: Iterable[Any], number: int = 0) -> "SplitOrder":
+        """Return this process's parts of the batches of `loader`, which has that `number` among the loop's."""
+        from anabranch.integrations.split.batches import SplitOrder  # It loads the package `sites`.
+
+        assert self.split is not None
+        with self._setup.guard():
+            return SplitOrder(loader, self.split, self._setup.module, number)
+
+    def note_loader(self, loader: object) -> None:
+        """Note the `loader` of a site that adds its batches."""
+        if self._advice:
+            self._advice.note_loader(loader)
+
+    def skip_idle_step(self) -> bool:
+        """Skip the next step if the site has no part of its batch, as before its first round. Return whether it did."""
+        sites = self._setup.elastic_group
+        if self.has_ended or not (sites and sites.steps.is_idle and threading.current_thread() is self._thread):
+            return False
+        with self._setup.guard():
+            self._runners[0].skip_step()
+        for schedule in self.schedules:
+            schedule.note_jump()
+        self.end_if_due()
+        return True
 
     def begin_passes(self) -> None:
         """Get ready for a pass over a prepared loader."""
@@ -258,6 +311,8 @@ class LoopProgress:
             schedule.follow(self.steps)
 
     def _begin_step(self) -> None:
+        if self.split:
+            self.split.check_step()
         self._take_received()
         self.passes.run_deferred(self.passes.number)
         self.passes.is_behind = False
@@ -268,6 +323,11 @@ class LoopProgress:
             return
         self._counted_steps = self.steps
         self.own_steps += 1
+        if self.split:
+            self.split.weight.set(1.0)
+            self.split.report_share()
+        elif self._advice:
+            self._advice.give_once()
         self.end_if_due()
         self._owes_after_step = self._is_in_pass_batch and not self._owes_after_step
         if not (self.has_ended or self._owes_after_step):
@@ -304,9 +364,9 @@ class LoopProgress:
             announce(f"The loop has finished after {self.steps:,} of the job's {self.length:,} steps.")
 
     def report_balance(self) -> None:
-        """Print each site's share of a finished job that has a length, and the gain in throughput."""
+        """Print each site's share of a finished job that has a length or splits its batches, and the gain."""
         sites = self._setup.elastic_group
-        if not (sites and sites.steps.length and self.workers.process == 0):
+        if not (sites and (sites.steps.length or self.split) and self.workers.process == 0):
             return
         membership = sites.membership
         if membership.settings.initial_sites and membership.name != membership.members[0]:

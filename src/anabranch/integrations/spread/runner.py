@@ -28,7 +28,7 @@ from anabranch.integrations.spread.adapters import (
     make_resumable,
 )
 from anabranch.integrations.spread.connection import Replicas
-from anabranch.integrations.spread.runner_state import EDITS, collect_state, convert_state
+from anabranch.integrations.spread.runner_state import EDITS, RECIPE, collect_state, convert_state
 from anabranch.integrations.spread.scaler import ScalerStep, is_fused, watching_scaler
 from anabranch.integrations.spread.setup import (
     Setup,
@@ -170,6 +170,15 @@ class Runner:
                 self._end_step()
                 self._setup.events.after_step()
 
+    def skip_step(self) -> None:
+        """Let a site's next step pass without training, with any round that is due in it. Collective."""
+        assert self._setup.elastic_group is not None
+        self._setup.elastic_group.steps.skip(self.task.steps)
+        self.flat.pull(freeze=False)
+        self._switch()
+        self.flat.push()
+        self.edits.restore(None)
+
     def finish(self) -> bool:
         """Run the strategy's final synchronization. Collective.
 
@@ -277,9 +286,13 @@ class Runner:
         `has_equal_weights` says that all ranks already have the same weights, so the initial broadcast can be skipped.
         """
         events = self._setup.events
+        split = self._setup.split
+        share = split and split.share
         task = UserLoopTask(
-            self._loop, self._setup.steps_per_epoch, self._setup.examples, state, lambda: events.total_steps
+            self._loop, self._setup.steps_per_epoch, self._setup.examples, state, lambda: events.total_steps, share
         )
+        if split:
+            task.keep(RECIPE, split.state, scope="replicated")
         self.task = task
         exchanges = ["allgather"]
         if self.built_in:  # It sends messages on all ranks in the same step. Other strategies need not.
@@ -404,6 +417,8 @@ class Runner:
         return ((optimizer,), {"closure": lambda: loss}) if closure else None
 
     def _on_step_end(self, optimizer: Optimizer, *_: object) -> None:
+        if self._setup.split:
+            self._setup.split.rates.restore()
         with self._setup.guard():
             self._count_step(optimizer)
 

@@ -15,6 +15,8 @@ from anabranch.strategies.runtime.task_state import CORRECTION, MEMBERSHIP, UNFI
 
 EDITS = "edits"
 """Name of the entry that holds the state of the `WeightEditDetector`."""
+RECIPE = "split recipe"
+"""Name of the entry that holds the batch of a job which splits it."""
 
 
 def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bool) -> dict[str, Tensor]:
@@ -52,6 +54,11 @@ def check_state(
     Extra entries are an error only if the strategy is `built_in`, that is, one of Anabranch's own. Entries of the extra
     optimizers that the strategy has registered in `task` are optional.
     """
+    if (RECIPE in state) != (RECIPE in current):
+        raise UsageError(
+            f"This state is from a job with split_batches={RECIPE in state}, which cannot change. Pass that, or start "
+            "a new job from the module's weights."
+        )
     optional: tuple[str, ...] = (EDITS, CORRECTION, MEMBERSHIP, UNFINISHED)
     expected = {name: x for name, x in current.items() if not name.startswith((*optional, "optimizer."))}
     mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]

@@ -69,6 +69,10 @@ class Schedule:
         self._follows = state["follows"]
         self._steps = _JUMPED
 
+    def note_jump(self) -> None:
+        """Note that a step has passed without the loop."""
+        self._steps = _JUMPED
+
     def rewind(self) -> None:
         """Give the scheduler the state that it had at the start."""
         self.load_state_dict(copy.deepcopy(self._initial))

@@ -23,6 +23,7 @@ from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.utils.fields import DefaultFalse
 
 if TYPE_CHECKING:
+    from anabranch.integrations.split.loop import LoopSplit
     from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup
@@ -55,6 +56,8 @@ class Setup:
         site_name: The name of the site, or "" if one launcher has started all workers and none may fail.
         site_processes: The processes of that site.
         averages: The moving averages that the loop has named.
+        split: The division of the batches, with `split_batches`.
+        has_chosen_split: Whether the script has passed either value for that.
     """
 
     module: nn.Module
@@ -69,6 +72,8 @@ class Setup:
     site_name: str = ""
     site_processes: "SiteProcesses | None" = None
     averages: "Averages | None" = None
+    split: "LoopSplit | None" = None
+    has_chosen_split: bool = False
     open_step: OpenStep = field(default_factory=OpenStep)
     events: LoopEvents = field(default_factory=LoopEvents)
 

@@ -42,7 +42,7 @@ class Workers:
         self.process = dist.get_rank() if count_process_group_ranks() > 1 else setup.comm.rank
         if self._site:
             self.process = self._site.rank
-        self.process_seed = setup.comm.rank if _is_tensor_parallel(setup.module) else self.process
+        self.process_seed = setup.comm.rank if is_tensor_parallel(setup.module) else self.process
 
     @property
     def is_alone(self) -> bool:
@@ -74,13 +74,19 @@ class Workers:
         return {str(rank): json.loads(text) for rank, text in enumerate(texts)}
 
     def average(
-        self, step: int, values: Mapping[str, float], weight: float, *, may_lack_weights: bool = False
+        self,
+        step: int,
+        values: Mapping[str, float],
+        weight: float,
+        *,
+        may_lack_weights: bool = False,
+        kind: str = "mean",
     ) -> dict[str, float]:
         """Return the means of the `values`, which the worker's processes share, over the workers that have each.
 
         If all those have the `weight` 0, the mean is NaN. With `may_lack_weights`, they then count equally.
         """
-        answers = self.gather("mean", step, {WEIGHT: weight, **values})
+        answers = self.gather(kind, step, {WEIGHT: weight, **values})
         if (absent := sorted(self._answered - answers.keys())) and self.process == 0:
             names = escape_unprintable(format_name_list(absent))
             notice(f"The mean at step {step:,} has no value from {names}, so it may not compare with earlier ones.")
@@ -111,7 +117,7 @@ class Workers:
             x.copy_(copy)
 
 
-def _is_tensor_parallel(module: torch.nn.Module) -> bool:
+def is_tensor_parallel(module: torch.nn.Module) -> bool:
     """Return whether the processes that shard `module` compute one batch together, which FSDP's do not."""
     sharded: list[Any] = [p for p in module.parameters() if is_dtensor(p)]
     is_cut_twice = any(sum(not x.is_replicate() for x in p.placements) > 1 for p in sharded)

@@ -117,6 +117,8 @@ class SiteStatus:
     """The number of steps in an epoch of a trainer. `ProgressMeter` -> `Polling`."""
     may_lengthen: bool | None = None
     """Whether those are only its offer to the other sites. `ProgressMeter` -> `Polling`."""
+    recipe: list[float] | None = None
+    """The batch and the seed on which a user's loop has settled, if the job splits it. `Polling` -> `Polling`."""
 
     # The state that it receives.
 
@@ -142,6 +144,8 @@ class SiteStatus:
 
     task: str | None = None
     """What it trains in a job of several phases, such as "layer 2 (500-500)". `Membership` -> `JobMonitor`."""
+    examples: int | None = None
+    """The size of a loop's training data. `Membership` -> `Membership`, for a message."""
     activity: str | None = None
     """What it does between two steps, such as "evaluates". `ActivityWatch` -> `JobMonitor`, `JobWatcher`."""
     checkpoint_age: int | None = None

@@ -30,17 +30,19 @@ class StepClock:
 
     Attributes:
         fixed_examples: The examples that cost as much as the fixed part of a step, or 0 until `time_size` knows that.
+        items: The terms of the losses of all steps, such as tokens, if the owner counts them.
     """
 
     def __init__(self, steps: int, read_waits: Callable[[], float], *, is_queued: bool = False) -> None:
         self._read_waits = read_waits
         self._is_queued = is_queued
         self.fixed_examples = 0.0
+        self.items = 0.0
         self._sized_steps = 0  # since the last `resize`
         self._earlier: tuple[int, float] | None = None  # the examples and the seconds of a step before that
-        self._first: tuple[int, float] = (steps, 0)
+        self._first: tuple[int, float, float] = (steps, 0, 0)
         self._skipped: float = 0
-        self._marks = dict[object, tuple[int, float]]()
+        self._marks = dict[object, tuple[int, float, float]]()
         self._durations = deque[float](maxlen=_TIMED_STEPS)
         self._last_seconds = 0.0
         self._queued_steps = 0  # since the last round
@@ -115,10 +117,14 @@ class StepClock:
         self._first = min(self._marks.values(), default=self._first)
         self._marks = {}
 
+    def count_items(self, fragment: object) -> float:
+        """Return the `items` since the last round of `fragment`."""
+        return self.items - self._marks.get(fragment, self._first)[2]
+
     def end_round(self, fragment: object, steps: int) -> tuple[float, float]:
         """Return the share of the steps since the last round of `fragment` that was taken, and the time of a step."""
-        earlier_steps, earlier_skipped = self._marks.get(fragment, self._first)
-        self._marks[fragment] = (steps, self._skipped)
+        earlier_steps, earlier_skipped, _ = self._marks.get(fragment, self._first)
+        self._marks[fragment] = (steps, self._skipped, self.items)
         share = 1 - (self._skipped - earlier_skipped) / max(1, steps - earlier_steps)
         if self._is_queued:
             self._count_queued()

@@ -42,6 +42,7 @@ class Arrival(NamedTuple):
     All three are 0 if they are not known.
 
     A user's own loop has the learning rate `inner_rate`, and has begun with `initial_rate`. Otherwise both are 0.
+    With split batches, its losses in the round are means over that many `items`, such as tokens. Otherwise that is 0.
     """
 
     step: int
@@ -63,6 +64,7 @@ class Arrival(NamedTuple):
     work_seconds: float = 0.0
     inner_rate: float = 0.0
     initial_rate: float = 0.0
+    items: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -89,12 +91,14 @@ class Header(NamedTuple):
 def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[float]:
     """Return each site's weight in the mean of a round, which is 0 if its update is far larger than is plausible.
 
-    Otherwise it is proportional to the examples behind the update. `earlier_norm` is the result of `remember_norm`
-    after the previous round, or 0 if none is known.
+    Otherwise it is proportional to the examples or tokens behind the update. `earlier_norm` is the result of
+    `remember_norm` after the previous round, or 0 if none is known.
     """
     # Weights for the size of each site's data already stand for its batches.
     has_batches = all((arrival.batch or not arrival.share) and arrival.weight <= 1 for arrival in arrivals)
     examples = [arrival.share * (arrival.batch if has_batches else 1) for arrival in arrivals]
+    if all(arrival.items > 0 or not arrival.share for arrival in arrivals):
+        examples = [arrival.items if arrival.share else 0 for arrival in arrivals]
     most = max(examples, default=0)
     weights = []
     for index, arrival in enumerate(arrivals):

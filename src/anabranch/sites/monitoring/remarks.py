@@ -47,7 +47,7 @@ class Remarks:
             warning = f"The round at step {commit.step:,} has no update from the site {name}, because {reason}."
             if reason == FINISHED:
                 warning += (
-                    " The job goes on without that finished site, and may forget its data. To end together, take "
+                    " The job continues without that finished site, and may forget its data. To end together, take "
                     "the batches from replica.prepare or replica.batches."
                 )
             yield warning

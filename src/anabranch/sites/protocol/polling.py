@@ -1,4 +1,4 @@
-"""One process's part in what the sites agree on beside their rounds: the polls, and the length of the job.
+"""One process's part in what the sites agree on beside their rounds: the polls, the job's length and its batch.
 
 These waits never remove a site. They continue without one that has failed, has passed the step, or is busy otherwise.
 """
@@ -74,7 +74,8 @@ class Polling:
     def agree_on_length(self) -> tuple[int, int]:
         """Return the steps of the job and of an epoch, from those that the members have published, or zeros.
 
-        The oldest member takes the longest of those that start with it. Every other site takes the result.
+        The oldest member takes the longest of those that start with it, or its own if the job splits its batches.
+        Every other site takes the result.
         """
         client = self._client
         length = (0, 0)
@@ -83,12 +84,30 @@ class Polling:
             statuses = {site: client.get_heartbeat(site).status for site in live} | {self._peers.site: client.status}
             offers = {site: (int(x.total_steps), x.epoch_steps or 0) for site, x in statuses.items() if x.total_steps}
             settled = [site for site in offers if not statuses[site].may_lengthen]
-            length = offers[settled[0]] if settled else max(offers.values(), default=length)
+            deciding = settled[:1] or list(offers)[: 1 if job.splits else None]
+            length = max((offers[site] for site in deciding), default=length)
             if any(status.step is None for status in statuses.values()) and waited < client.timeout:
                 continue  # A site publishes its length before its step.
             if settled or next(iter(offers), self._peers.site) == self._peers.site or waited > self._limit / 2:
                 break
         return length
+
+    def agree_on_recipe(self, own: list[int], *, is_settled: bool) -> list[float]:
+        """Publish and return the recipe of any member that has one. The oldest member may use its `own`.
+
+        So does a site whose recipe `is_settled`, because it belongs to its training state.
+        """
+        client = self._client
+        recipe: list[float] = list(own)
+        for job, waited in () if is_settled else self._follow():
+            live = [site for site in job.members if not self._peers.explain_failure(site)]
+            if published := [x for site in live if (x := client.get_heartbeat(site).status.recipe)]:
+                recipe = published[0]
+            if published or live[:1] in ([], [self._peers.site]):
+                break
+            check_wait(client, waited, self._limit, "the first site to name its loader")
+        client.update_status(recipe=recipe)
+        return recipe
 
     def _run(self, own: Answer, patience: float) -> dict[str, dict[str, str]]:
         client = self._client

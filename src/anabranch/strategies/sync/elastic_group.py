@@ -176,7 +176,7 @@ class ElasticGroup:
         self.interruption = Interruption(task, roles)
         self._spans = list[range]()
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
-        share = getattr(task.shard, "share", None)  # A user's own loop has no real shard.
+        share = task.shard.share
         self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
         self._work = RoundWork(lambda: self.membership.background_seconds)
         self._factor = RateFactor()
@@ -353,6 +353,7 @@ class ElasticGroup:
             work_seconds=self._work.take(is_on_cpu=self._gpu is None),
             inner_rate=inner_rate,
             initial_rate=initial_rate,
+            items=work.items,
         )
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
         if span.start == 0:  # once in a period
@@ -391,6 +392,11 @@ class ElasticGroup:
         # A checkpoint or a newcomer may end a round early at one site, which then waits for the merge.
         if self.interruption.is_synchronizing:
             self._follow_commit()
+
+    def divide_again(self) -> None:
+        """Take the site's part of a batch whose size has just become known. Collective."""
+        self.steps.divide_again()
+        self._update_rate_factor()
 
     def _follow_commit(self) -> None:
         if self.membership.last or self.membership.has_left:

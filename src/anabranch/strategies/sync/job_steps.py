@@ -1,9 +1,12 @@
 """The steps of a job, as one site counts them: how many there are, which it has taken, and which it must skip."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from anabranch.sites import Commit, Membership, StepClock, divide_batch, divide_equally, locate_share
 from anabranch.strategies.runtime.batch_share import BatchShare
+
+_LEAST_ITEMS = 1e-3  # In an arrival, 0 stands for a site that counts none.
 
 
 class Work(NamedTuple):
@@ -15,6 +18,7 @@ class Work(NamedTuple):
         step_seconds: The median time of its recent steps.
         timed_steps: The number of those, or 0 if it is not known.
         fixed_examples: The examples that cost as much as the fixed part of a step, or 0 if that is not known.
+        items: The terms of its losses in those steps, such as tokens, or 0 if it counts by its examples.
     """
 
     share: float
@@ -22,6 +26,7 @@ class Work(NamedTuple):
     step_seconds: float
     timed_steps: int = 0
     fixed_examples: float = 0.0
+    items: float = 0.0
 
 
 class JobSteps:
@@ -33,6 +38,8 @@ class JobSteps:
     Args:
         membership: The site's membership.
         batch: The first value of that attribute.
+        skips_idle: Whether steps are skipped while the site `is_idle`. A user's loop must decide that for each step,
+            since only it knows where it ends.
 
     Attributes:
         batch: The number of examples in each step of the present task, or 0 if that is not known.
@@ -40,10 +47,12 @@ class JobSteps:
         share: The site's part of each batch of the present task, once it is known that the job splits its batches.
     """
 
-    def __init__(self, membership: Membership, batch: int = 0) -> None:
+    def __init__(self, membership: Membership, batch: int = 0, *, skips_idle: bool = True) -> None:
         self.batch = batch
         self.length = 0
         self._membership = membership
+        self._skips_idle = skips_idle
+        self._divide: Callable[[BatchShare], dict[str, int]] = lambda _: {}
         self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
 
@@ -107,14 +116,17 @@ class JobSteps:
             self._begin_to_split(*self._membership.processes.broadcast(bool(job and job.splits)))
         if not self.share:
             return
-        site = self._membership.settings.site
-        counts = dict[str, int]()
-        if job and not due_job_step and job.last and job.last.arrivals.keys() & set(job.members):
-            counts = divide_batch(self.share.batch, job.last.arrivals, self.share.least)
-        elif job and not due_job_step:  # The job begins or resumes, and no round has these sites.
-            counts = divide_equally(self.share.batch, job.members, self.share.least)
-        positions = locate_share(counts, site)
-        self._move_share(range(*self._membership.processes.broadcast(positions.start, positions.stop)))
+        if not job or due_job_step:
+            self._divide = lambda _: {}
+        elif job.last and job.last.arrivals.keys() & set(job.members):
+            self._divide_after(job.last)
+        else:  # The job begins or resumes, and no round has these sites.
+            self._divide = lambda share: divide_equally(share.batch, job.members, share.least)
+        self.divide_again()
+
+    def divide_again(self) -> None:
+        """Repeat the last division with the present size of the batch. Collective."""
+        self._move_share(*self._membership.processes.broadcast(*self._locate_share()))
 
     # The steps.
 
@@ -124,6 +136,10 @@ class JobSteps:
         self._membership.report_step(self.to_job_step(steps), seconds)
         if not is_skipped:
             self.poll(steps)
+
+    def count_items(self, items: float) -> None:
+        """Note that the loss of the present step is a mean over that many `items`, such as tokens."""
+        self._clock.items += max(items, _LEAST_ITEMS)
 
     def poll(self, steps: int) -> None:
         """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
@@ -136,13 +152,22 @@ class JobSteps:
 
         A site also skips while it has no part of the batch, which is so until its first round.
         """
-        is_idle = self.share is not None and not (self.share.positions or self._membership.is_following)
-        return steps < self._due_step or is_idle
+        return steps < self._due_step or (self._skips_idle and self.is_idle)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the site is a member without a part of the batch."""
+        return self.share is not None and not (self.share.positions or self._membership.is_following)
+
+    def skip(self, steps: int) -> None:
+        """Let the step that follows `steps` steps be skipped."""
+        self._due_step = max(self._due_step, steps + 1)
 
     # The rounds.
 
     def end_round(self, fragment: object, steps: int) -> Work:
         """Return the work since the last round of `fragment`, whose next round begins after `steps` steps."""
+        items = self._clock.count_items(fragment)
         share, step_seconds = self._clock.end_round(fragment, steps)
         if not self.share:
             return Work(share, self.batch, step_seconds)
@@ -150,7 +175,8 @@ class JobSteps:
         if not count:
             return Work(0.0, 0, 0.0)
         seconds, timed_steps = self._clock.time_size(count)
-        return Work(round(share / self.share.fraction, 6), count, seconds, timed_steps, self._clock.fixed_examples)
+        share = round(share / self.share.fraction, 6)
+        return Work(share, count, seconds, timed_steps, self._clock.fixed_examples, items)
 
     def follow_commit(self, commit: Commit | None) -> None:
         """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.
@@ -158,21 +184,38 @@ class JobSteps:
         All sites must call this at the same step, which is the one at which they apply that round.
         """
         self._begin_to_split(commit and commit.splits)
-        if share := self.share:
-            site = self._membership.settings.site
-            counts = divide_batch(share.batch, commit.arrivals, share.least) if commit else {site: share.batch}
-            self._move_share(locate_share(counts, site))
+        if self.share:
+            self._divide_after(commit)
+            self._move_share(*self._locate_share())
+
+    def _divide_after(self, commit: Commit | None) -> None:
+        site = self._membership.settings.site
+        if commit:
+            self._divide = lambda share: divide_batch(share.batch, commit.arrivals, share.least)
+        else:
+            self._divide = lambda share: {site: share.batch}
+
+    def _locate_share(self) -> tuple[int, int, int, int]:
+        """Return the start and the stop of the site's positions, and its place among the sites."""
+        assert self.share is not None
+        site = self._membership.settings.site
+        counts = self._divide(self.share) if self.share.batch else {}
+        positions = locate_share(counts, site)
+        active = [each for each, count in counts.items() if count]
+        return positions.start, positions.stop, active.index(site) if positions else 0, len(active)
 
     def _begin_to_split(self, splits: object) -> None:
         if splits:
             self._splits = True
             self.share = self._offered_share
 
-    def _move_share(self, positions: range) -> None:
+    def _move_share(self, start: int, stop: int, before: int, sites: int) -> None:
         assert self.share is not None
+        positions = range(start, stop)
         if len(positions) != len(self.share.positions):
             self._clock.resize(len(self.share.positions))
         self.share.positions = positions
+        self.share.place = (before, sites)
 
     def forget_fragments(self) -> None:
         """Note that the following rounds divide the weights in another way."""

@@ -1,0 +1,132 @@
+"""Split batches in Lightning's `Trainer`.
+
+Lightning finds the end of a step by the index of its batch. So the microbatches of this process take the last indices
+of each step, and the earlier ones are only counted.
+"""
+
+import inspect
+import math
+from typing import Any
+
+from lightning.pytorch.callbacks import GradientAccumulationScheduler
+
+from anabranch.errors import UsageError
+from anabranch.integrations import compat
+from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.samplers import find_length
+from anabranch.integrations.split.loader import Microbatch
+from anabranch.integrations.split.loop import propose_recipe
+from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.spread.handle import get_progress
+
+
+class LightningSplit:
+    """The fetcher of the microbatches of `trainer`. Construction checks that its batches can be divided.
+
+    Attributes:
+        done: Whether the batch that was last fetched or counted ends its epoch. Lightning reads this.
+        step_examples: The examples of the whole site in the present step.
+        epoch_examples: Their sum since the caller has last reset it.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._source = _find_source(trainer)
+        self._accumulate = trainer.accumulate_grad_batches
+        self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
+        self._step = -1
+        self._parts = list[Microbatch]()
+        self.done = False
+        self.step_examples = 0.0
+        self.epoch_examples = 0.0
+
+    def attach(self, attachment: Attachment) -> None:
+        """Agree on the job's batch, for as long as `attachment` lasts. Collective."""
+        trainer = self._trainer
+        self._attachment = attachment
+        progress = get_progress(attachment.replica)
+        assert progress.split is not None
+        self._split = progress.split
+        progress.confirm_entry()
+        self._loader = self._split.open(self._source, self._own, self._find_limit())
+        attachment.undo.callback(lambda: self._loader.close())
+        needed = math.ceil(self._loader.order.recipe.batch / (self._source.microbatch * trainer.world_size))
+        if needed > self._accumulate:  # This site may come to take the whole batch.
+            attachment.replace(trainer, "accumulate_grad_batches", needed)
+            self._stretch_validation()
+
+    def reload(self) -> None:
+        """Take the batches from the loader that the trainer has just reloaded."""
+        self._loader.close()
+        self._source = _find_source(self._trainer)
+        self._loader = self._split.open_further(self._source, limit=self._find_limit())
+        self._stretch_validation()
+
+    def _find_limit(self) -> int | None:
+        batches = self._trainer.num_training_batches
+        is_limited = batches < (find_length(self._trainer.train_dataloader) or math.inf)
+        return batches * self._trainer.world_size if is_limited else None
+
+    def _stretch_validation(self) -> None:
+        trainer = self._trainer
+        if isinstance(trainer.val_check_interval, int) and trainer.val_check_batch:
+            batches = trainer.val_check_interval * trainer.accumulate_grad_batches // self._accumulate
+            self._attachment.replace(trainer, "val_check_batch", batches)
+
+    def fits_epoch(self, steps: int) -> bool:
+        """Return whether the trainer's own epoch of that many `steps` has an index for every microbatch."""
+        order = self._loader.order
+        has_own_batch = (order.recipe.batch, order.recipe.multiple) == (self._own.batch, self._own.multiple)
+        return has_own_batch and order.length == steps and not self._source.has_own_batches
+
+    def _locate(self) -> tuple[int, range]:
+        """Return the index of the trainer's next batch, and the indices of its step."""
+        trainer = self._trainer
+        index = trainer.fit_loop.epoch_loop.batch_idx + 1
+        start = index - index % trainer.accumulate_grad_batches
+        return index, range(start, min(start + trainer.accumulate_grad_batches, trainer.num_training_batches))
+
+    def has_microbatch(self) -> bool:
+        """Return whether this process trains at the trainer's next index."""
+        trainer = self._trainer
+        index, indices = self._locate()
+        if self._step != trainer.global_step:
+            self._step = trainer.global_step
+            self._parts = self._loader.read(0, self._step)
+            self.step_examples = self._loader.examples
+            self._split.count_items(self.step_examples)
+            self.epoch_examples += self.step_examples
+            if len(self._parts) < len(indices):  # Lightning does this only at the first index.
+                trainer.lightning_module.on_before_zero_grad(trainer.optimizers[0])
+                trainer.lightning_module.optimizer_zero_grad(trainer.current_epoch, index, trainer.optimizers[0])
+        return index >= indices.stop - len(self._parts)
+
+    def ends_epoch(self) -> bool:
+        """Return whether the trainer's next index is the last of its epoch."""
+        index, indices = self._locate()
+        if index + 1 >= self._trainer.num_training_batches:
+            return True
+        if self._source.length or index + 1 < indices.stop:
+            return False
+        self._loader.order.seek(0, self._trainer.global_step)
+        return self._loader.order.ends_pass
+
+    def __next__(self) -> tuple[Any, int, int]:
+        index, indices = self._locate()
+        part = self._parts[index - indices.stop]
+        self._split.weight.set(part.weight * len(indices) / len(self._parts))
+        self.done = self.ends_epoch()
+        return part.inputs, index, 0
+
+
+def _find_source(trainer: Any) -> ExampleSource:
+    loaders = compat.get_loaders(trainer.fit_loop)
+    if loaders.iterables is not loaders.flattened[0]:
+        problem = "the trainer has a collection of loaders. Pass one DataLoader"
+    elif "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
+        problem = "training_step reads them itself. Let it take a batch"
+    elif any(isinstance(callback, GradientAccumulationScheduler) for callback in trainer.callbacks):
+        problem = "a GradientAccumulationScheduler changes their size. Use accumulate_grad_batches"
+    else:
+        return ExampleSource(loaders.iterables, trainer.world_size)
+    raise UsageError(f"The sites cannot divide the batches, because {problem}, or remove split_batches.")

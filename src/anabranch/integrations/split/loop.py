@@ -1,0 +1,190 @@
+"""A loop's part in a job that splits its batches: the recipe on which the sites agree, and this site's share."""
+
+import time
+import zlib
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from anabranch.errors import UsageError
+from anabranch.integrations.split.corrections import GradientWeight, RaisedRates
+from anabranch.integrations.split.loader import PartLoader
+from anabranch.integrations.split.order import JobOrder, Recipe
+from anabranch.integrations.split.source import ExampleSource
+from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
+from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.utils.formatting import format_count
+from anabranch.utils.status import announce
+from anabranch.utils.torch_compat import is_batch_norm
+
+_SEEDS = 1 << 32
+_LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
+_REPORT_SECONDS = 60.0
+
+
+def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:
+    """Return the recipe of a site whose `processes` each `accumulate` that many microbatches of `source`.
+
+    Raises:
+        UsageError: Not even two sites could divide its batches, in which each `group` of examples must stay whole.
+    """
+    size = source.microbatch * processes
+    least = 2 if source.microbatch > 1 and any(map(is_batch_norm, module.modules())) else 1
+    if size * accumulate >= 2 * least * group:
+        multiple = size if source.drops_last else 1
+        return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % _SEEDS)
+    if source.is_collated:
+        problem = "because this loader's batches are already collated. Pass a plain DataLoader with a batch_size"
+    elif least * group > 1:
+        problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
+    else:
+        problem = (
+            "because each has one example. Only the callbacks for trainers can assign whole microbatches. Use a "
+            "larger batch with less accumulation"
+        )
+    raise UsageError(f"The sites cannot divide the batches, {problem}, or remove split_batches.")
+
+
+class LoopSplit:
+    """The division of a loop's batches among `sites`, which are None for a loop that runs alone.
+
+    Attributes:
+        processes: The processes of this site.
+        share: The site's part of each batch, in the recipe's groups.
+        state: The recipe, as the strategy's state has it for checkpoints and newcomers. It is zero until it is known.
+        recipe: The job's recipe, once the loop has named its loader.
+        weight: The factor on the gradients of the present microbatch.
+        rates: The factor on the learning rates.
+    """
+
+    def __init__(self, sites: ElasticGroup | None, processes: SiteProcesses | None) -> None:
+        self._sites = sites
+        self.processes = processes or SiteProcesses()
+        self.share = BatchShare(0, 1)
+        self.state = torch.zeros(1, 1, len(Recipe._fields), dtype=torch.int64, device="cpu")
+        self.recipe: Recipe | None = None
+        self._seed = zlib.crc32(sites.membership.name.encode()) if sites else 0
+        self._first_microbatch = 1
+        self._reported_count = 0
+        self._reported_at = time.monotonic()
+
+    def hook(self, module: nn.Module, optimizers: Sequence[Optimizer], undo: ExitStack) -> None:
+        """Correct the steps of the `optimizers` until `undo` closes. Call it after the strategy has its own hooks."""
+        self._undo = undo
+        self.weight = GradientWeight(module, undo)
+        self.rates = RaisedRates(optimizers, lambda: self._sites.rate_factor if self._sites else 1.0, undo)
+
+    def open(self, source: ExampleSource, own: Recipe, limit: int | None = None) -> PartLoader:
+        """Agree on the recipe, given the site's `own`, and return the loader of its part of `source`. Collective.
+
+        A pass takes at most `limit` microbatches of the whole site.
+        """
+        self._undo.callback(source.close)
+        own = Recipe(*self.processes.broadcast(*own))
+        order = JobOrder(source, own, limit)
+        checksum = order.hash_order()
+        if sum(self.processes.max(checksum, -checksum)):
+            raise UsageError(
+                "The sites cannot divide the batches, because this site's processes already read different data. Give "
+                "all of them the whole data, with a DistributedSampler or none, or remove split_batches."
+            )
+        own = own._replace(checksum=order.hash_data())
+        recipe = self._agree(own)
+        if recipe != own:
+            order = JobOrder(source, recipe, limit)
+        self._first_microbatch = source.microbatch
+        unit = "microbatches" if source.is_collated else "examples"
+        text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
+        if recipe.batch != own.batch:
+            text += f" That is the first site's batch, in place of this one's {own.batch:,}."
+        if recipe != own and order.hash_data() != recipe.checksum:
+            text += (
+                " This site has other examples than the first, or another order, so each draws its share from its "
+                "own. An epoch then covers only that share of each site's data."
+            )
+        self._say(text)
+        return self._make_loader(order)
+
+    def open_further(self, source: ExampleSource, number: int = 0, limit: int | None = None) -> PartLoader:
+        """Like `open`, for a loader that replaces the first, or for another with that `number`."""
+        assert self.recipe is not None
+        recipe = self.recipe._replace(
+            batch=max(1, self.recipe.batch * source.microbatch // self._first_microbatch),
+            seed=(self.recipe.seed + number * _LOADER_STRIDE) % _SEEDS,
+        )
+        if number or recipe.batch != self.recipe.batch:
+            recipe = recipe._replace(multiple=recipe.batch if source.drops_last else 1)
+        return self._make_loader(JobOrder(source, recipe, limit))
+
+    def _make_loader(self, order: JobOrder) -> PartLoader:
+        return PartLoader(order, self.share, self.processes, self._seed)
+
+    def _agree(self, own: Recipe) -> Recipe:
+        is_known = bool(self.state.any())
+        values = self.state.flatten().tolist() if is_known else list(own)
+        if self._sites:
+            values = self._sites.membership.agree_on_recipe(values, is_settled=is_known)
+        are_counts = len(values) == len(own) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
+        if not (are_counts and all(values[: Recipe._fields.index("seed")])):
+            raise make_definition_error("its batch is invalid")
+        recipe = Recipe(*values)
+        self.recipe = recipe
+        self.state.copy_(self.state.new_tensor(values))
+        self.share.batch = recipe.batch // recipe.group
+        self.share.least = recipe.least
+        if self._sites:
+            self._sites.divide_again()
+        else:
+            self.share.positions = range(self.share.batch)
+        return recipe
+
+    def check_step(self) -> None:
+        """Raise a `UsageError` unless the step that now begins has a part of one of the job's batches."""
+        if self.recipe is None:
+            raise UsageError(
+                "With split_batches, Anabranch must see the loader, but the loop has taken a step without that. Write "
+                "loader = replica.prepare(loader), or iterate over replica.batches(loader)."
+            )
+        if not self.state.any():  # The state has come from a site that had yet to name its loader.
+            self.state.copy_(self.state.new_tensor(self.recipe))
+        if tuple(self.state.flatten().tolist()) != self.recipe:
+            raise UsageError(
+                "This site now has a state with other batches, data or seeds than it began with. Start it again, and "
+                "call any load_state_dict before prepare or batches."
+            )
+
+    def count_items(self, items: float) -> None:
+        """Let the site's next step count by that many more `items`, the examples or tokens of its loss."""
+        if self._sites:
+            self._sites.steps.count_items(items)
+
+    def report_share(self) -> None:
+        """Print the site's share and the job's gain if that share has changed, but at most once in a minute."""
+        count = len(self.share.positions)
+        is_due = count != self._reported_count and time.monotonic() > self._reported_at + _REPORT_SECONDS
+        if not (self._sites and self.recipe and is_due):
+            return
+        self._reported_count = count
+        self._reported_at = time.monotonic()
+        gain = describe_gain(self._sites.membership.gain.total, is_running=True)
+        examples = format_count(self.recipe.batch, "example")
+        self._say(f"This site takes {count * self.recipe.group:,} of each {examples}. {gain}".rstrip())
+
+    def _say(self, text: str) -> None:
+        if self._sites and self.processes.rank == 0:
+            announce(text)
+
+
+def check_one_microbatch(own: Recipe, job: Recipe) -> None:
+    """Raise a `UsageError` unless a site with its `own` recipe can take any part of the `job`'s batch at once."""
+    has_more_processes = own.microbatch == job.microbatch and own.batch > job.batch
+    if own.group != job.group or not (own.batch == job.batch or has_more_processes):
+        raise UsageError(
+            f"This site's batches have {own.batch:,} examples in all processes, and the job's {job.batch:,}. Its loop "
+            "does its own accumulation, so it needs the batch and the accumulation of the first site. Give all sites "
+            "those that the smallest can take, and start that one first."
+        )

@@ -1,0 +1,148 @@
+"""The batches that one site would draw alone, which all sites of a job derive from its recipe."""
+
+import math
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
+from numbers import Number
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from anabranch.errors import UsageError
+from anabranch.integrations.split.source import ExampleSource
+from anabranch.seeding import derive_seed, private_generators
+
+WholeBatch = list[list[Any]]
+"""The examples that the sites divide, or their indices. No microbatch may mix those of two inner lists."""
+
+_HASHED_EXAMPLES = 16
+
+
+class Recipe(NamedTuple):
+    """The batches of a job, as its first site has defined them.
+
+    Attributes:
+        batch: The examples that the sites divide.
+        microbatch: Those that a process of the first site computes at once.
+        multiple: The last batch of a pass is cut to a multiple of this.
+        group: The number of consecutive examples that must stay together.
+        least: The fewest groups that the model can train on.
+        seed: The seed of the order.
+        checksum: That of the first site's data and order.
+    """
+
+    batch: int
+    microbatch: int
+    multiple: int
+    group: int
+    least: int
+    seed: int
+    checksum: int = 0
+
+
+class JobOrder:
+    """The batches of `recipe` from the examples in `source`. A pass takes at most `limit` of its microbatches.
+
+    Attributes:
+        length: The batches in a pass. For a stream, it is 0 until the end has been seen.
+        turn: The number of the present pass.
+        index: That of the present batch in it.
+    """
+
+    def __init__(self, source: ExampleSource, recipe: Recipe, limit: int | None = None) -> None:
+        self.source = source
+        self.recipe = recipe
+        self.turn = -1
+        self.index = 0
+        if source.has_own_batches:
+            self._size = max(1, round(recipe.batch / source.microbatch))
+            self._multiple = 1
+            self._limit = limit
+        else:
+            self._size = recipe.batch
+            self._multiple = recipe.multiple
+            self._limit = limit and limit * source.microbatch
+        items = min(source.length, self._limit or source.length)
+        self.length = math.ceil((items - items % self._multiple) / self._size)
+        self._rest: Iterator[WholeBatch] = iter(())
+        self._drawn = 0
+        self._ahead = dict[int, WholeBatch]()
+
+    @property
+    def ends_pass(self) -> bool:
+        """Whether the present batch is the last of its pass."""
+        return self.index + 1 == self.length
+
+    def seek(self, turn: int, index: int) -> WholeBatch:
+        """Move to the batch that comes `index` batches after the start of the pass `turn`, and return it."""
+        if self.length:
+            turn += index // self.length
+            index %= self.length
+        if turn != self.turn or index < self.index:
+            self._rest = self._iter_pass(turn)
+            self._drawn = 0
+            self._ahead = {}
+        self.turn = turn
+        self.index = index
+        self._ahead = {number: batch for number, batch in self._ahead.items() if number >= index}
+        self.peek(index if self.length else index + 1)
+        return self._ahead.get(index) or self.seek(turn, index)  # A stream may have ended before it.
+
+    def peek(self, index: int) -> WholeBatch | None:
+        """Return the present or a later batch of this pass, or None if the pass has ended before that `index`."""
+        while self._drawn <= index and self._drawn != (self.length or None):
+            # The sites' global generators differ, and a sampler or a stream may draw from them.
+            with private_generators(derive_seed(self.recipe.seed, self.turn, self._drawn)):
+                batch = next(self._rest, None)
+                if batch is None and self.length:  # Some samplers only estimate their length.
+                    self._rest = self._iter_pass(self.turn)
+                    batch = next(self._rest, None)
+            if batch is None and (self.length or not self._drawn):
+                raise UsageError("The loader has no batches, or cannot repeat them. Pass a DataLoader with more data.")
+            if batch is None:
+                self.length = self._drawn
+                break
+            if self._drawn >= self.index:
+                self._ahead[self._drawn] = batch
+            self._drawn += 1
+        return self._ahead.get(index)
+
+    def _iter_pass(self, turn: int) -> Iterator[WholeBatch]:
+        items = islice(self.source.iter_pass(self.recipe.seed, turn), self._limit)
+        while len(batch := list(islice(items, self._size))) >= self._multiple:
+            yield batch if self.source.has_own_batches else [batch[: len(batch) - len(batch) % self._multiple]]
+
+    def hash_order(self) -> int:
+        """Return a checksum of the length and of the first batch."""
+        return _hash([self.seek(0, 0), self.source.length])
+
+    def hash_data(self) -> int:
+        """Return a checksum of the order and of a few examples."""
+        if self.source.is_stream:
+            return self.hash_order()
+        indices = list(islice(chain.from_iterable(self.seek(0, 0)), _HASHED_EXAMPLES))
+        dataset = self.source.dataset
+        read_all = None if self.source.is_collated else getattr(dataset, "__getitems__", None)
+        with private_generators(0):  # for a random augmentation
+            examples = read_all(indices) if read_all else [dataset[index] for index in indices]
+        return _hash(examples, self.hash_order())
+
+
+def _hash(value: Any, checksum: int = 0) -> int:
+    if isinstance(value, str | bytes | Number):
+        return zlib.crc32(ascii(value).encode(), checksum)
+    if isinstance(value, Mapping):
+        return _hash([value[key] for key in sorted(value, key=str)], checksum)
+    if isinstance(value, Sequence):
+        for item in value:
+            checksum = _hash(item, checksum)
+    elif isinstance(value, Tensor) and value.layout == torch.strided:
+        return zlib.crc32(value.detach().real.to("cpu", torch.float32).numpy().tobytes(), checksum)
+    elif isinstance(value, np.ndarray) and value.dtype == object:
+        return _hash(value.tolist(), checksum)
+    elif hasattr(value, "tobytes"):  # an array or an image
+        return zlib.crc32(value.tobytes(), checksum)
+    return checksum

@@ -1,0 +1,152 @@
+"""Split batches in transformers' `Trainer`.
+
+The Trainer finds the end of a step by counting its microbatches. So it still gets as many entries as it asks for. All
+but the last are empty, and the last has all microbatches of this process.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from anabranch.errors import UsageError
+from anabranch.integrations import compat
+from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.split.loader import Microbatch
+from anabranch.integrations.split.loop import check_one_microbatch, propose_recipe
+from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.spread.handle import get_progress
+
+_IGNORED_LABEL = -100
+_LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
+
+
+class _Entry(list[Microbatch]):
+    """The microbatches that the Trainer takes for one."""
+
+
+class TrainerSplit:
+    """The batches and losses of a `trainer` with that `loader`. Construction checks that they can be divided."""
+
+    def __init__(self, trainer: Any, loader: Any) -> None:
+        args = trainer.args
+        self._trainer = trainer
+        self._source = ExampleSource(loader, args.world_size)
+        # GRPO compares the completions of each prompt, and cuts a batch of its loader into microbatches itself.
+        cuts = 1 if self._source.has_own_batches else max(1, self._source.microbatch // args.train_batch_size)
+        group = math.lcm(getattr(trainer, "num_generations", 1), cuts)
+        if group > 1 and args.world_size > 1:
+            raise UsageError(
+                f"{type(trainer).__name__} needs equal batches in all its processes, so a site of several cannot take "
+                "a share. Start a site for each process, or remove split_batches."
+            )
+        accumulate = args.gradient_accumulation_steps if group == 1 else 1
+        self._own = propose_recipe(self._source, trainer.model, args.world_size, accumulate, group)
+        self._items = 0.0  # of the whole site in the present step
+        self._losses = list[tuple[int, Tensor, float]]()  # each step since the last log, its loss and its items
+
+    def attach(self, attachment: Attachment) -> None:
+        """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective."""
+        self._progress = get_progress(attachment.replica)
+        assert self._progress.split is not None
+        self._split = self._progress.split
+        self._progress.confirm_entry()
+        self._loader = self._split.open(self._source, self._own)
+        attachment.undo.callback(self._loader.close)
+        if self._own.group > 1:
+            check_one_microbatch(self._own, self._loader.order.recipe)
+        attachment.intercept(self._trainer, "training_step", self._train)
+        attachment.intercept(self._trainer, "floating_point_ops", _add_over_entry)
+        attachment.intercept(self._trainer, compat.COUNT_INPUT_TOKENS, _add_over_entry)
+        attachment.wrap(self._trainer, compat.LOG_SAVE_EVALUATE, self._logging)
+
+    def get_batches(self, get_batch_samples: Any, _: object, count: int, *args: Any) -> tuple[list[_Entry], Any]:
+        """Return `count` entries for the trainer's next step, and the tokens that `get_batch_samples` counts."""
+        parts = self._read_step(count)
+        counted = (part.inputs if part.weight else _without_labels(part.inputs) for part in parts)
+        batches, tokens = get_batch_samples(counted, len(parts), *args)
+        parts = [part._replace(inputs=x) if part.weight else part for part, x in zip(parts, batches, strict=True)]
+        processes = self._split.processes
+        if tokens is None or getattr(self._trainer, "loss_is_scaled_for_ga", None) is False:
+            self._items = self._loader.examples
+        else:  # Each loss is already a sum over its tokens, divided by those of the step.
+            self._items = float(torch.as_tensor(tokens).flatten()[0])
+            weight = 1.0
+            if not self._trainer.args.average_tokens_across_devices:
+                [total] = processes.sum(self._items)
+                weight = processes.size * self._items / max(1, total)
+                self._items = total
+            # A part without any labels has the loss 0 / 0, although the whole batch may have some.
+            parts = [part._replace(weight=weight if part.weight and self._items else 0.0) for part in parts]
+        self._split.count_items(self._items)
+        return [*(_Entry() for _ in range(count - 1)), _Entry(parts)], tokens
+
+    def _read_step(self, count: int) -> list[Microbatch]:
+        step = self._trainer.state.global_step
+        if self._own.group == 1:
+            return self._loader.read(0, step)
+        accumulate = self._trainer.args.gradient_accumulation_steps
+        length = self._loader.order.length
+        turn, index = divmod(step, math.ceil(length / accumulate)) if length else (0, step)
+        return [part for number in range(count) for part in self._loader.read(turn, index * accumulate + number)]
+
+    def _train(self, training_step: Any, model: Any, entry: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(entry, _Entry):
+            return training_step(model, entry, *args, **kwargs)
+        trainer = self._trainer
+        accelerator = trainer.accelerator
+        total = torch.zeros((), device=trainer.args.device)
+        if not entry:
+            return total
+        trainer.current_gradient_accumulation_steps = len(entry)
+        for part in entry:
+            accelerator.sync_gradients = part is entry[-1]
+            self._split.weight.set(part.weight)
+            with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
+                loss = training_step(model, part.inputs, *args, **kwargs)
+            if part.weight:
+                total += part.weight * loss
+        self._losses.append((trainer.state.global_step, total, self._items))
+        if self._loader.order.ends_pass and not self._source.length:
+            trainer.control.should_epoch_stop = True
+        return total
+
+    @contextmanager
+    def _logging(self) -> Iterator[None]:
+        if self._trainer.control.should_log:
+            self.share_loss()
+        yield
+
+    def share_loss(self) -> None:
+        """Replace the trainer's losses since its last log with those of the whole batches. Collective."""
+        if not self._losses:
+            return
+        processes = self._split.processes
+        losses = processes.sum(*torch.stack([loss for _, loss, _ in self._losses]).tolist())
+        steps = Counter[int]()
+        sums: Any = Counter()
+        for (step, _, items), loss in zip(self._losses, losses, strict=True):
+            steps[bucket := step % _LOSS_BUCKETS] += 1
+            if math.isfinite(loss) or not self._trainer.args.logging_nan_inf_filter:
+                sums.update({f"loss {bucket}": items * loss / processes.size, f"items {bucket}": items})
+        self._losses.clear()
+        totals: Any = Counter()
+        for answer in self._progress.workers.gather("loss", self._trainer.state.global_step, sums).values():
+            totals.update(answer)
+        if means := [totals[f"loss {x}"] / totals[f"items {x}"] for x in steps.elements() if totals[f"items {x}"]]:
+            compat.set_unlogged_loss(self._trainer, sum(means) / len(means) * steps.total())
+
+
+def _add_over_entry(count: Any, entry: Any) -> Any:
+    return sum(count(part.inputs) or 0 for part in entry) if isinstance(entry, _Entry) else count(entry)
+
+
+def _without_labels(inputs: Any) -> Any:
+    if not isinstance(inputs, Mapping):
+        return inputs
+    names = [name for name in ("labels", "shift_labels") if isinstance(inputs.get(name), Tensor)]
+    return {**inputs, **{name: torch.full_like(inputs[name], _IGNORED_LABEL, dtype=torch.int64) for name in names}}

@@ -1,0 +1,291 @@
+"""Split batches in users' loops: the kinds of loader, and sites that are threads."""
+
+import random
+import time
+from itertools import accumulate, pairwise
+
+import pytest
+import torch
+from own_scripts import Model, make_rows
+from site_threads import Coordinator, flatten, make_model, start, wait_until
+from time_limits import scale_timeout
+from torch import nn
+from torch.distributed import HashStore
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, WeightedRandomSampler
+
+import anabranch
+from anabranch.errors import UsageError
+from anabranch.integrations.split.loader import PartLoader
+from anabranch.integrations.split.loop import propose_recipe
+from anabranch.integrations.split.order import JobOrder
+from anabranch.integrations.split.source import ExampleSource
+from anabranch.sites import SiteProcesses
+from anabranch.strategies.runtime.batch_share import BatchShare
+
+pytestmark = pytest.mark.slow
+ignore_notices = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
+ROWS = list(range(30))
+FEATURES = torch.randn(200, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(random.sample(ROWS, len(ROWS)))
+
+
+class EvenAndOdd:
+    """A batch sampler that shuffles with Python's generator, and whose batches must not be mixed."""
+
+    batch_size = 4
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        return iter(random.sample([ROWS[odd::2][x : x + 4] for odd in (0, 1) for x in range(0, 15, 4)], 8))
+
+
+LOADERS = {
+    "shuffled": lambda: DataLoader(ROWS, 4, shuffle=True),
+    "sequential": lambda: DataLoader(ROWS, 4),
+    "drop last": lambda: DataLoader(ROWS, 4, shuffle=True, drop_last=True),
+    "workers": lambda: DataLoader(ROWS, 4, shuffle=True, num_workers=1, persistent_workers=True),
+    "weighted": lambda: DataLoader(ROWS, 4, sampler=WeightedRandomSampler([1.0] * 30, 30, replacement=False)),
+    "distributed": lambda: DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS, 2, 1, seed=random.randrange(99))),
+    "batch sampler": lambda: DataLoader(ROWS, batch_sampler=EvenAndOdd()),
+    "stream": lambda: DataLoader(Stream(), 4),
+    "collated": lambda: list(torch.tensor(ROWS).split(2)),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("kind", LOADERS)
+def test_parts_of_changing_shares_make_up_each_batch_and_an_epoch_is_one_pass(kind):
+    recipe = propose_recipe(ExampleSource(LOADERS[kind]()), nn.Identity(), 1, 5 if kind == "collated" else 3)
+
+    def open_loader(share, rank=0, size=1):
+        return PartLoader(JobOrder(ExampleSource(LOADERS[kind]()), recipe), share, SiteProcesses(rank, size), 0)
+
+    whole, *shares = (BatchShare(recipe.batch, 4) for _ in range(4))
+    alone = open_loader(whole)
+    loaders = [*map(open_loader, shares[:2]), open_loader(shares[2], 0, 2), open_loader(shares[2], 1, 2)]
+    seen = {}
+    for step in (0, 1, 2, 3, 7, 8, 4, 5):
+        counts = [1, 1, recipe.batch - 2] if step < 2 else [recipe.batch - 3, 2, 1]
+        for number, ends in enumerate(pairwise(accumulate(counts, initial=0))):
+            shares[number].positions, shares[number].place = range(*ends), (number, 3)
+        seen[step] = sorted(x for part in alone.read(0, step) for x in part.inputs.tolist())
+        parts = [loader.read(0, step) for loader in loaders]
+        batches = [part.inputs for each in parts for part in each if part.weight]
+        assert sorted(torch.cat(batches).tolist()) == seen[step]
+        assert max(map(len, batches)) <= 4
+        assert kind != "batch sampler" or all(len((x % 2).unique()) == 1 for x in batches)
+        assert len(parts[2]) == len(parts[3]) == pytest.approx(sum(x.weight for x in parts[2] + parts[3]) / 2)
+    for first in (0, 3):
+        epoch = [x for step in range(first, first + 3) for x in seen[step]]
+        assert len(epoch) == len(set(epoch)) == (28 if kind == "drop last" else 30)
+    assert (seen[0] == seen[3]) == (kind in ("sequential", "collated"))
+    for loader in (alone, *loaders):
+        loader.close()
+
+
+def test_groups_stay_whole():
+    source = ExampleSource(DataLoader([row for row in ROWS for _ in range(4)], 12))
+    share = BatchShare(3, 3)
+    share.positions, share.place = range(1, 3), (1, 2)
+    order = JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1, group=4))
+    [part] = PartLoader(order, share, SiteProcesses(), 0).read(0, 1)
+    assert part.inputs.tolist() == [4] * 4 + [5] * 4
+
+
+def train(loader=None, hook=lambda *_: None, epochs=4, kind=torch.optim.AdamW, model=None, **options):
+    """Train with epochs. The result has the examples and the rate of each step."""
+    model = model or make_model()
+    optimizer = kind(model.parameters(), 0.01, weight_decay=0.1)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    options = {"strategy": "averaging --every 2", "split_batches": True, "scheduler": scheduler} | options
+    with anabranch.spread(model, optimizer, **options) as replica:
+        replica.seen, replica.rates, replica.factors = {}, {}, {}
+        order = torch.Generator().manual_seed(0)
+        loader = replica.prepare(DataLoader(ROWS, 8, True, generator=order) if loader is None else loader)
+        for _ in range(epochs):
+            for rows in loader:
+                hook(replica, rows)
+                replica.seen[replica.steps] = rows.tolist()
+                replica.rates[replica.steps] = optimizer.param_groups[0]["lr"]
+                replica.factors[replica.steps] = replica.rate_factor
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(FEATURES[rows, :6]), FEATURES[rows, 6:]).backward()
+                optimizer.step()
+                scheduler.step()
+    replica.weights, replica.optimizer = flatten(model), optimizer
+    return replica
+
+
+def train_together(*sites, **options):
+    coordinator = Coordinator()
+    options |= {"join": coordinator.address, "start_sites": len(sites)}
+    running = [start(train, site=str(number), **options | site) for number, site in enumerate(sites)]
+    return [each.result(scale_timeout(60)) for each in running]
+
+
+def assert_same_job(sites, alone):
+    for step, rows in alone.seen.items():
+        assert sorted(row for site in sites for row in site.seen.get(step, ())) == sorted(rows), step
+    for site in sites:
+        assert site.steps == alone.steps
+        assert site.rates.items() <= alone.rates.items()
+        assert torch.equal(site.weights, sites[0].weights)
+
+
+def test_slow_site_of_three_gets_the_smallest_share(capsys):
+    def make_site(seconds):
+        return {"hook": lambda _, rows: time.sleep(seconds * len(rows))}
+
+    sites = train_together(make_site(0.02), make_site(0.02), make_site(0.1))
+    assert_same_job(sites, train())
+    assert sites[2].batch_share == 1 / 8
+    output = " ".join("".join(capsys.readouterr()).split())
+    assert "Shares of the examples" in output
+    assert "other examples" not in output
+
+
+@ignore_notices
+@pytest.mark.parametrize("strategy", ["averaging --every 5", "auto"])
+@pytest.mark.parametrize("kind", ["shuffled", "stream"])
+def test_newcomer_takes_its_part_from_its_first_round(kind, strategy):
+    coordinator = Coordinator()
+    options = {"join": coordinator.address, "strategy": strategy, "epochs": 12}
+    steps = []
+
+    def wait_for_newcomer(replica, _):
+        steps.append(replica.steps)
+        time.sleep(scale_timeout(0.1) if replica.size == 1 and replica.steps > 10 else 0)
+
+    alone = train(LOADERS[kind](), epochs=12)
+    first = start(train, LOADERS[kind](), wait_for_newcomer, site="a", **options)
+    wait_until(lambda: len(steps) > 10 or first.done())
+    second = train(LOADERS[kind](), site="b", **options)
+    assert second.seen
+    assert_same_job([first.result(scale_timeout(60)), second], alone)
+
+
+@ignore_notices
+def test_site_for_which_the_batch_is_too_small_ends_with_the_others():
+    sites = train_together(*({"loader": DataLoader(ROWS[:6], 2)} for _ in range(3)), epochs=3)
+    assert sorted(len(site.seen) for site in sites) == [0, 9, 9]
+    assert_same_job(sites, train(DataLoader(ROWS[:6], 2), epochs=3))
+
+
+def test_factor_raises_the_rate_only_within_the_step_and_keeps_the_decay():
+    class PagedAdamW8bit(torch.optim.Optimizer):
+        def __init__(self, parameters, lr, weight_decay):
+            super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay})
+            self.used = []
+
+        def step(self):
+            [group] = self.param_groups
+            self.used.append((group["lr"], group["lr"] * group["weight_decay"]))
+            for parameter in group["params"]:
+                parameter.data -= group["lr"] * parameter.grad.sign()
+
+    site, _ = train_together({}, {}, kind=PagedAdamW8bit)
+    assert max(site.factors.values()) > 1.1
+    for step, used in enumerate(site.optimizer.used):
+        assert used == pytest.approx((0.01 * 0.99**step * site.factors[step], 0.001 * 0.99**step))
+    assert site.optimizer.state_dict()["param_groups"][0]["weight_decay"] == 0.1
+
+
+def test_sites_with_other_data_say_so_and_reach_all_of_their_own(capsys):
+    data = [list(range(8)), list(range(100, 108))]
+    sites = train_together(*({"loader": DataLoader(rows, 4)} for rows in data), epochs=2)
+    assert [sorted(row for rows in site.seen.values() for row in rows) for site in sites] == data
+    assert " ".join("".join(capsys.readouterr()).split()).count("other examples than the first") == 1
+
+
+@pytest.mark.parametrize(("choice", "rows", "count"), [(None, ROWS, 2), (None, ROWS[1:], 0), (False, ROWS, 0)])
+def test_sites_with_equally_much_data_learn_of_the_option_once(choice, rows, count, capsys):
+    train_together({}, {"loader": DataLoader(rows, 8, True)}, split_batches=choice, hook=lambda *_: time.sleep(0.05))
+    assert "".join(capsys.readouterr()).count("split_batches=True") == count
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"loader": [torch.arange(4)]}, "already collated"),
+        ({"loader": DataLoader(ROWS, 1)}, "each has one example"),
+        ({"loader": DataLoader(ROWS, 3), "model": nn.BatchNorm1d(6)}, "a site needs 2"),
+        ({"loader": DataLoader([], 4)}, "no batches"),
+        ({"split_batches": "yes"}, "True or False"),
+        ({"examples_per_step": 8}, "not by examples_per_step"),
+    ],
+)
+def test_batches_that_cannot_be_divided_are_refused_before_training(options, message):
+    with pytest.raises(UsageError, match=message):
+        train(hook=lambda *_: pytest.fail("It trains."), join=HashStore(), **options)
+
+
+def test_loop_that_hides_its_loader_is_refused():
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.raises(UsageError, match="must see the loader"), anabranch.spread(model, optimizer, split_batches=True):
+        optimizer.step()
+
+
+@ignore_notices
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"split_batches": None}, "at all sites, or at none"), ({"loader": DataLoader(ROWS, 4)}, "and the job's 8")],
+)
+def test_site_that_cannot_take_a_part_is_refused_and_the_job_continues(options, message):
+    coordinator = Coordinator()
+    others = []
+
+    def let_other_try(*_):
+        others[:] = others or [start(train, join=coordinator.address, site="b", **options)]
+        time.sleep(0 if others[0].done() else scale_timeout(0.1))
+
+    assert train(hook=let_other_try, epochs=20, join=coordinator.address, site="a").steps == 80
+    with pytest.raises(UsageError, match=message):
+        others[0].result(scale_timeout(60))
+
+
+def test_resumed_loop_keeps_the_jobs_order_and_its_choice(tmp_path):
+    def interrupt(replica, _):
+        if replica.steps == 6:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(hook=interrupt, out=tmp_path)
+    with pytest.raises(UsageError, match="split_batches=True, which cannot change"):
+        train(out=tmp_path, split_batches=False)
+    resumed = train(DataLoader(ROWS, 8, True, generator=torch.Generator().manual_seed(5)), out=tmp_path)
+    assert min(resumed.seen) == 6
+    assert torch.equal(resumed.weights, train().weights)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callback(is_stream, tmp_path):
+    import transformers
+
+    from anabranch.integrations.transformers import SpreadCallback
+
+    class Rows(IterableDataset):
+        def __iter__(self):
+            return iter(make_rows("west"))
+
+    def run(*callbacks):
+        torch.manual_seed(0)
+        model = Model()
+        model.main_input_name = "x"
+        model.layer = nn.Sequential(nn.Dropout(0.2), model.layer)
+        settings = {"per_device_train_batch_size": 5, "gradient_accumulation_steps": 4, "max_steps": 6}
+        settings |= {"include_num_input_tokens_seen": "all", "logging_strategy": "epoch", "save_strategy": "no"}
+        arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, disable_tqdm=True, **settings)
+        rows = Rows() if is_stream else make_rows("west")
+        trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=list(callbacks))
+        trainer.train()
+        state = trainer.state
+        return flatten(model).tolist(), state.num_input_tokens_seen, [entry["step"] for entry in state.log_history]
+
+    assert run(SpreadCallback("averaging", every=2, join=HashStore(), split_batches=True)) == run()
