@@ -1,9 +1,10 @@
-"""Fine-tune a chat model with LoRA at several sites, each on its own chats. It needs `pip install trl peft`.
+"""Fine-tune a chat model with LoRA, sooner on two sites than on one. It needs `pip install trl peft`.
 
-    python examples/lora_chats.py east.token chats.jsonl    # and at the other site with its token and its chats
+    python examples/lora_chats.py east.token chats.jsonl    # and at the other site with its own token
 
 Each line of the file is {"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}.
-Only the adapter crosses the link. docs/sites.md says how to start the coordinator and make the tokens.
+The sites divide each batch, and only the adapter crosses the link. If each has its own chats, pass --own-chats to train
+on all of them. docs/sites.md says how to start the coordinator and make the tokens.
 """
 
 import argparse
@@ -22,6 +23,7 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("token", type=Path)
 parser.add_argument("chats", type=Path)
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+parser.add_argument("--own-chats", action="store_true", help="Add a batch from each site, which saves no time.")
 options = parser.parse_args()
 
 lines = options.chats.read_text(encoding="utf-8").strip().split("\n")
@@ -34,7 +36,7 @@ trainer = SFTTrainer(
     train_dataset=chats["train"],
     eval_dataset=chats["test"],
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"),
-    callbacks=[SpreadCallback("auto", token=options.token.read_text(), min_sites=2)],  # the only change
+    callbacks=[SpreadCallback(token_file=options.token, start_sites=2, split_batches=not options.own_chats)],
 )
 before = trainer.evaluate()["eval_loss"]
 trainer.train(resume_from_checkpoint=get_last_checkpoint(out))

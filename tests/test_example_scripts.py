@@ -144,7 +144,8 @@ def test_own_loop_learns_at_two_sites(tmp_path):
 
 
 @pytest.mark.usefixtures("warm_python", "warm_transformers")
-def test_two_sites_learn_one_adapter_from_their_own_chats(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_own_chats", [False, True])
+def test_two_sites_learn_one_adapter_from_their_chats(has_own_chats, tmp_path, monkeypatch):
     import tokenizers
     import transformers
 
@@ -163,7 +164,12 @@ def test_two_sites_learn_one_adapter_from_their_own_chats(tmp_path, monkeypatch)
         (tmp_path / f"{name}.jsonl").write_text(f"{json.dumps(chat)}\n" * count)
 
     script = EXAMPLES / "lora_chats.py"
-    output = run_at_two_sites(tmp_path, lambda name: [script, f"{name}.token", f"{name}.jsonl", "--model", "tiny"])
+
+    def make_command(name):
+        data = [f"{name}.jsonl", "--own-chats"] if has_own_chats else ["east.jsonl"]
+        return [script, f"{name}.token", *data, "--model", "tiny"]
+
+    output = run_at_two_sites(tmp_path, make_command)
 
     losses = re.findall(r"(\S+) before, (\S+) after", output)
     assert [float(after) < 0.9 * float(before) for before, after in losses] == [True, True]

@@ -2,6 +2,7 @@
 
 import io
 import math
+import random
 import subprocess
 import sys
 import tarfile
@@ -103,6 +104,13 @@ def read_files(folder: str = "src", suffix: str = ".py") -> list[bytes]:
         return [path.read_bytes() for path in sorted((_ROOT / folder).rglob(f"*{suffix}"))]
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         return [files.extractfile(name).read() for name in sorted(files.getnames()) if name.endswith(suffix)]
+
+
+def cut_examples(files: list[bytes], count: int, length: int, tokenizer: Any) -> list[dict[str, list[int]]]:
+    """Return `count` examples of `length` tokens for the Trainer, which do not overlap."""
+    ids = [token for file in files for token in tokenizer(file.decode(), verbose=False).input_ids]
+    starts = random.Random(0).sample(range(0, len(ids) - length, length), count)
+    return [dict.fromkeys(("input_ids", "labels"), ids[start : start + length]) for start in starts]
 
 
 @cache

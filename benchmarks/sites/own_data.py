@@ -9,7 +9,6 @@ The exit code is 1 unless the sites beat each site alone on the pooled test set,
 
 import argparse
 import json
-import random
 import sys
 from functools import partial
 from pathlib import Path
@@ -20,18 +19,12 @@ import transformers
 from anabranch.integrations.transformers import SpreadCallback
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from harness.language_runs import read_files
+from harness.language_runs import cut_examples, read_files
 from harness.rig import add_rig_option
 from harness.sites import Hosts, open_hosts, wait_until
 
 KINDS = {"code": ("src", ".py"), "prose": ("docs", ".md")}
 LENGTH, BATCH, TEST_WINDOWS = 32, 4, 64
-
-
-def cut_windows(files: list[bytes], count: int, tokenizer) -> list[dict]:
-    ids = [token for file in files for token in tokenizer(file.decode(), verbose=False).input_ids]
-    starts = random.Random(0).sample(range(0, len(ids) - LENGTH, LENGTH), count)
-    return [dict.fromkeys(("input_ids", "labels"), ids[start : start + LENGTH]) for start in starts]
 
 
 def train(name: str, data: list, test: dict, hosts: Hosts, options: argparse.Namespace, *, is_site: bool) -> None:
@@ -68,9 +61,9 @@ def main() -> int:
     data, test = {}, {}
     for divisor, (kind, place) in enumerate(KINDS.items(), 1):
         files = read_files(*place)
-        test[kind] = cut_windows(files[::10], TEST_WINDOWS, tokenizer)
+        test[kind] = cut_examples(files[::10], TEST_WINDOWS, LENGTH, tokenizer)
         rest = [file for number, file in enumerate(files) if number % 10]
-        data[kind] = cut_windows(rest, options.steps * BATCH // divisor, tokenizer)
+        data[kind] = cut_examples(rest, options.steps * BATCH // divisor, LENGTH, tokenizer)
     alone = {f"{kind}-alone": windows for kind, windows in data.items()} | {"pooled": data["code"] + 2 * data["prose"]}
     print("| test loss | code | prose | both |\n|---|---:|---:|---:|")
     losses = {}

@@ -264,6 +264,65 @@ def test_resumed_loop_keeps_the_jobs_order_and_its_choice(tmp_path):
     assert torch.equal(resumed.weights, train().weights)
 
 
+def test_loop_that_steps_on_its_last_batch_keeps_the_jobs_steps_after_a_resume(tmp_path):
+    def run(stop=None, **options):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters())
+        seen = {}
+        options |= {"every": 2, "join": HashStore(), "site": "a", "split_batches": True}
+        with anabranch.spread(model, optimizer, "averaging", **options) as replica:
+            loader = replica.prepare(DataLoader(ROWS, 4, True))
+            for _ in range(3):
+                for number, rows in enumerate(loader, 1):
+                    if replica.steps == stop:
+                        raise KeyboardInterrupt
+                    seen.setdefault(replica.steps, []).extend(rows.tolist())
+                    model(FEATURES[rows, :6]).mean().backward()
+                    if number % 3 == 0 or number == len(loader):
+                        optimizer.step()
+        return seen
+
+    with pytest.raises(KeyboardInterrupt):
+        run(stop=4, out=tmp_path)
+    assert run(out=tmp_path) == {step: rows for step, rows in run().items() if step >= 4}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [("stream", {}), ("sequential", {"limit_train_batches": 5, "reload_dataloaders_every_n_epochs": 1})],
+)
+def test_lone_lightning_trainer_keeps_its_batches_and_validations(kind, settings, monkeypatch):
+    import lightning
+
+    from anabranch.integrations.lightning import SpreadCallback
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model, self.seen = make_model(), []
+
+        def training_step(self, rows, index):
+            self.seen.append((self.current_epoch, self.global_step, index, rows.tolist()))
+            return self.model(FEATURES[rows, :6]).mean()
+
+        def validation_step(self, _):
+            self.seen.append(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def run(*callbacks):
+        options = {"max_epochs": 2, "accumulate_grad_batches": 2, "logger": False, "enable_checkpointing": False}
+        trainer = lightning.Trainer(accelerator="cpu", callbacks=list(callbacks), **options, **settings)
+        trainer.fit(module := Module(), LOADERS[kind](), DataLoader([0]))
+        return module.seen, flatten(module)
+
+    monkeypatch.setattr(Stream, "__iter__", lambda _: iter(ROWS))
+    site = run(SpreadCallback("averaging", every=2, join=HashStore(), split_batches=True))
+    torch.testing.assert_close(site, run(), rtol=0, atol=1e-12)
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callback(is_stream, tmp_path):
     import transformers

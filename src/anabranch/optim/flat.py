@@ -44,7 +44,7 @@ def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
 @contextmanager
 def raising_rates(optimizers: Sequence[torch.optim.Optimizer], factor: float) -> Iterator[None]:
     """Multiply the learning rates of the normalizing `optimizers` by `factor`, and keep the weight decay of a step."""
-    earlier = []
+    earlier = list[tuple[dict[str, Any], dict[str, Any]]]()
     for group in (group for each in optimizers if is_normalizing(each) for group in each.param_groups):
         earlier.append((group, {name: group[name] for name in ("lr", "weight_decay") if name in group}))
         group["lr"] = group["lr"] * factor

@@ -63,6 +63,10 @@ class Passes:
         """Note that a whole pass over a loader of that `length` has taken that many `steps`."""
         self._measured = [length, steps]
 
+    def ends_with_short_step(self, length: int) -> bool:
+        """Return whether a whole pass of `length` batches has taken a step on those that were left over."""
+        return length % self.pace > 0 and self._measured == [length, math.ceil(length / self.pace)]
+
     def estimate_steps(self, length: int, total_steps: int) -> float:
         """Return the steps in a pass of `length` batches, in a job of `total_steps`. Either is 0 if it is unknown."""
         measured_length, steps = self._measured

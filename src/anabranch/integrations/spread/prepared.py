@@ -285,6 +285,9 @@ class Epochs:
             if (counts_steps or is_partial) and taken >= pass_steps:
                 break
             if 0 < self.count_batches(source) <= target and not (counts_steps and taken):
+                # A loop that has begun within the pass cannot tell its last batch from the index.
+                if is_partial and taken + 1 == pass_steps and passes.ends_with_short_step(self.count_batches(source)):
+                    progress.skip_step()
                 break
             if progress.skip_idle_step():
                 continue

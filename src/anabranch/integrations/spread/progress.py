@@ -244,7 +244,11 @@ class LoopProgress:
     def skip_idle_step(self) -> bool:
         """Skip the next step if the site has no part of its batch, as before its first round. Return whether it did."""
         sites = self._setup.elastic_group
-        if self.has_ended or not (sites and sites.steps.is_idle and threading.current_thread() is self._thread):
+        return bool(sites and sites.steps.is_idle and self.skip_step())
+
+    def skip_step(self) -> bool:
+        """Let a site's next step pass without training, and return whether that was possible."""
+        if self.has_ended or not self._setup.elastic_group or threading.current_thread() is not self._thread:
             return False
         with self._setup.guard():
             self._runners[0].skip_step()
