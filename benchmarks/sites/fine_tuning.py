@@ -20,13 +20,14 @@ import sys
 import tempfile
 import time
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import peft
 import torch
 import transformers
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import anabranch
 from anabranch.integrations.transformers import SpreadCallback
@@ -39,7 +40,7 @@ from harness.rig import add_rig_option
 from harness.sites import Hosts, open_hosts, wait_until
 
 MODELS = {"lora": "distilbert/distilgpt2", "vision": "facebook/dinov2-small"}
-RATES = {"lora": 0.008, "vision": 5e-5}
+RATES = {"lora": 0.008, "vision": 1.25e-5}
 STEPS = {"lora": 40, "vision": 40}
 SLOWNESS = {"one site": (1,), "two sites": (1, 1), "two sites, one of half the speed": (1, 2)}
 TEXT_BATCH, LENGTH, TEST_WINDOWS = 16, 32, 128
@@ -114,7 +115,10 @@ def train_vision(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, A
     groups = [{"params": model.base_model.parameters()}, {"params": model.classifier.parameters(), "lr": 0.003}]
     optimizer = torch.optim.AdamW(groups, run.rate, fused=True)
     scheduler = transformers.get_linear_schedule_with_warmup(optimizer, run.steps // 10, run.steps)
-    loader = DataLoader(data, IMAGE_BATCH, shuffle=True)
+    # With a generator of its own, the sampler has the same order without Anabranch.
+    loader = DataLoader(
+        data, IMAGE_BATCH, sampler=RandomSampler(data, generator=torch.Generator().manual_seed(run.seed))
+    )
     if site:
         replica = anabranch.spread(model, optimizer, steps=run.steps, scheduler=scheduler, split_batches=True, **site)
         loader = replica.prepare(loader)
@@ -148,6 +152,10 @@ def train_site(run: Run, number: int, data: list[Any], hosts: Hosts) -> None:
     train = train_lora if run.task == "lora" else train_vision
     launched = time.monotonic()
     result = train(run, data[0], data[1 if is_tuning else 2], clock, site)
+    print(
+        f"Seconds of each step at site {number}:",
+        *(f"{b - a:.2f}" for a, b in pairwise([*clock.starts, result["end"]])),
+    )
     result |= {"start": clock.starts[0], "start-up": clock.starts[0] - launched}
     Path(f"{number}.json").write_text(json.dumps(result), encoding="utf-8")
 

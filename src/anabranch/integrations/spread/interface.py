@@ -292,7 +292,8 @@ def spread(
                     comm = undo.enter_context(
                         open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
                     )
-            broadcast_module(comm, module)
+            if not joined or comm.size > 1:  # It would hash a frozen base twice, while the other sites wait.
+                broadcast_module(comm, module)
             if copies:
                 copies.share(comm, weight=float(comm.rank == 0))
             if elastic and survive and comm.size > 1:

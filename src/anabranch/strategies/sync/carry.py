@@ -179,10 +179,17 @@ class _Merge:
         # The paper leaves out the first period, but a chooser needs rounds to measure the link.
         lead = 0 if self._chooser.is_fixed else choice.every
         number = Fragments(choice.every, choice.fragments, choice.delay).find_sent(steps + lead)
-        if number is not None:
+        if number is not None and not self._is_next_round_last():
             self._send(_Turn(number, choice.fragments, steps + choice.delay))
             if not choice.delay:
                 self._receive()
+
+    def _is_next_round_last(self) -> bool:
+        """Return whether `auto` is about to end a job with split batches, so that a fragment would only delay that."""
+        task = self._task
+        return bool(
+            task.sites and not self._chooser.is_fixed and task.sites.has_split and task.steps == task.total_steps
+        )
 
     def _send(self, turn: _Turn) -> None:
         if self._task.sites and turn.fragments != self._turn.fragments:
@@ -204,14 +211,16 @@ class _Merge:
         if task.sites:
             number, fragments, _ = self._turn
             span = range(self._total * number // fragments, self._total * (number + 1) // fragments)
-            mean = task.sites.make_prompt_mean(message, span, codec, weight_by_examples=self._is_weighted)
+            mean = task.sites.make_prompt_mean(
+                message, span, codec, weight_by_examples=self._is_weighted, residual=self._residual[part]
+            )
         elif len(message):
             message = message.to(self._w.device)
             mean = make_prompt_mean(self._comm, message, codec, task.objective.applied)
         else:  # The shards of a model must communicate in the same steps, so one without a share sends a zero.
             message = self._w.new_zeros(1)
             mean = BucketedMean(self._comm, message)
-        if len(mean.error):
+        if len(mean.error) and not task.sites:
             mean.error.copy_(self._residual[part])
         mean.begin(message)
         self._flight = (mean, message)
@@ -222,7 +231,7 @@ class _Merge:
         self._flight = None
         mean.finish()
         part = self._part
-        if len(mean.error):
+        if len(mean.error) and not self._task.sites:
             self._residual[part] = mean.error
         return message[: part.stop - part.start].to(self._common.device)
 

@@ -303,9 +303,18 @@ class ElasticGroup:
         self._spans.append(range(start, start + round(length)))
         return self._spans[-1]
 
-    def make_prompt_mean(self, like: Tensor, span: range, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
+    def make_prompt_mean(
+        self,
+        like: Tensor,
+        span: range,
+        codec: Codec | None,
+        *,
+        weight_by_examples: bool,
+        residual: Tensor | None = None,
+    ) -> SiteMean:
         """Return a mean with few round trips for an update such as `like`, of any `span` of the unsharded weights."""
-        return SiteMean(self, like, span, codec, self.examples if weight_by_examples else 1, is_prompt=True)
+        weight = self.examples if weight_by_examples else 1
+        return SiteMean(self, like, span, codec, weight, is_prompt=True, residual=residual)
 
     def start_round(
         self,
@@ -440,6 +449,12 @@ class ElasticGroup:
     def would_wait(self) -> bool:
         """Return whether a round is still in flight, so that settling would hold training up. Collective."""
         return self.membership.processes.any(self._in_flight is not None and not self._in_flight.done())
+
+    @property
+    def has_split(self) -> bool:
+        """Whether this is a job with split batches, whose last round had several sites."""
+        last = self.membership.last
+        return bool(last and last.splits and len(last.arrivals) > 1)
 
     @property
     def has_news(self) -> bool:

@@ -88,7 +88,7 @@ class SiteMean:
     """A mean over the sites of `group` with the methods of `BucketedMean`. The input is unchanged until `finish`.
 
     The input is like `like`, and covers this process's part of `span` in the flat weights. `weight` is the site's.
-    If it `is_prompt`, it has the arithmetic of `make_prompt_mean`.
+    If it `is_prompt`, it has the arithmetic of `make_prompt_mean`. It updates a given `residual` in place.
 
     Attributes:
         error: This site's compression residual [P] in host memory, or empty without a codec.
@@ -103,13 +103,16 @@ class SiteMean:
         weight: float,
         *,
         is_prompt: bool = False,
+        residual: Tensor | None = None,
     ) -> None:
         self._is_prompt = is_prompt
         self._group = group
         self._span = span
         self._codec = codec
         self._weight = weight
-        self.error = torch.zeros(len(like) if codec else 0, dtype=like.dtype, device="cpu")
+        if residual is None or codec is None:
+            residual = torch.zeros(len(like) if codec else 0, dtype=like.dtype, device="cpu")
+        self.error = residual
         self._pending: tuple[_Staged, Round] | None = None
 
     def __call__(self, x: Tensor) -> None:
