@@ -89,6 +89,23 @@ def test_parts_of_changing_shares_make_up_each_batch_and_an_epoch_is_one_pass(ki
         loader.close()
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_data_are_compared_in_a_worker_and_despite_their_augmentation():
+    class Noisy(list):
+        def __getitem__(self, index):
+            read_here.append(index)
+            return super().__getitem__(index) + torch.rand(2) + random.random()
+
+    def hash_data(rows, workers):
+        source = ExampleSource(DataLoader(Noisy(rows), 4, shuffle=True, num_workers=workers))
+        return JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1)).hash_data()
+
+    read_here = []
+    in_worker = hash_data(ROWS, 1)
+    assert not read_here
+    assert in_worker == hash_data(ROWS, 0) != hash_data(ROWS[::-1], 0)
+
+
 def test_groups_stay_whole():
     source = ExampleSource(DataLoader([row for row in ROWS for _ in range(4)], 12))
     share = BatchShare(3, 3)
@@ -138,6 +155,7 @@ def assert_same_job(sites, alone):
         assert torch.equal(site.weights, sites[0].weights)
 
 
+@pytest.mark.core
 def test_slow_site_of_three_gets_the_smallest_share(capsys):
     def make_site(seconds):
         return {"hook": lambda _, rows: time.sleep(seconds * len(rows))}
@@ -235,7 +253,11 @@ def test_loop_that_hides_its_loader_is_refused():
 @ignore_notices
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"split_batches": None}, "at all sites, or at none"), ({"loader": DataLoader(ROWS, 4)}, "and the job's 8")],
+    [
+        ({"split_batches": None}, "at all sites, or at none"),
+        ({"loader": DataLoader(ROWS, 4)}, "and the job's 8"),
+        ({"steps": 80}, "80 here, but unset"),
+    ],
 )
 def test_site_that_cannot_take_a_part_is_refused_and_the_job_continues(options, message):
     coordinator = Coordinator()

@@ -124,11 +124,7 @@ class JobOrder:
         if self.source.is_stream:
             return self.hash_order()
         indices = list(islice(chain.from_iterable(self.seek(0, 0)), _HASHED_EXAMPLES))
-        dataset = self.source.dataset
-        read_all = None if self.source.is_collated else getattr(dataset, "__getitems__", None)
-        with private_generators(0):  # for a random augmentation
-            examples = read_all(indices) if read_all else [dataset[index] for index in indices]
-        return _hash(examples, self.hash_order())
+        return _hash(self.source.summarize(indices, _hash), self.hash_order())
 
 
 def _hash(value: Any, checksum: int = 0) -> int:

@@ -1,7 +1,8 @@
 """The examples behind a user's loader, before it divides them among processes and collates them."""
 
 import copy
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -10,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from anabranch.integrations.samplers import find_length, get_loader_options, iter_samplers, list_seed_names
-from anabranch.seeding import get_script_seed, private_generators
+from anabranch.seeding import get_script_seed, private_generators, seed_global_generators
 
 
 class _Stream(IterableDataset[Any]):
@@ -104,10 +105,28 @@ class ExampleSource:
             return DataLoader(self.dataset, batch_size=None, sampler=indices, **options)
         return DataLoader(self.dataset, batch_sampler=indices, **options)
 
+    def summarize(self, indices: list[Any], summarize: Callable[[Any], int]) -> int:
+        """Return what `summarize` makes of the examples with these `indices`, under a fixed random augmentation."""
+        # If the loader has workers, its dataset may open files that this process must not share with them.
+        options = self.options | {"num_workers": min(1, self.options["num_workers"]), "persistent_workers": False}
+        options |= {"worker_init_fn": partial(_start_seeded_worker, options["worker_init_fn"]), "pin_memory": False}
+        options |= {"sampler": indices[:1], "batch_size": None} if self.is_collated else {"batch_sampler": [indices]}
+        options |= {"collate_fn": summarize, "generator": torch.Generator()}
+        results = iter(DataLoader(self.dataset, **options))
+        with private_generators(0):
+            [result] = results
+        return int(result)
+
     def close(self) -> None:
         """Give the samplers their own seeds back."""
         for entry in (*self._seeds, *self._epochs):
             setattr(*entry)
+
+
+def _start_seeded_worker(start: Callable[[int], None] | None, number: int) -> None:
+    if start:
+        start(number)
+    seed_global_generators(0)
 
 
 def _is_shard(owner: object) -> bool:

@@ -69,7 +69,7 @@ from anabranch.utils.status import announce
 
 _REMEDIES = {
     "the number of steps": "Pass the same steps at all sites, since a smaller one repeats its data. A loop with "
-    "replica.prepare may leave steps out",
+    "replica.prepare may leave steps out at all sites",
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
     "the value of ": "Give all sites the same values in agree",
     SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
@@ -255,10 +255,11 @@ class ElasticOptions:
             raise UsageError("split_batches does not work with tensor parallelism. Use fully_shard or DDP in the site.")
         averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
         changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
+        length = {"the number of steps": "unset"} if self.split_batches and not self.plan.is_offer else {}
         definition = JobDefinition(
             {"model": LOCAL, "optimizer": LOCAL, SPLIT_BATCHES: self.split_batches, **list_strategy_values(strategy)},
             describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module),
-            describe_meaning(module, processes.allreduce, changing) | dict(self.plan.properties),
+            describe_meaning(module, processes.allreduce, changing) | length | dict(self.plan.properties),
         )
         return open_site(
             coordinator,
@@ -282,6 +283,7 @@ class ElasticOptions:
         group = ElasticGroup(membership, steps, state, undo, self.examples or 1)
         seed = get_script_seed()
         group.describe_loop = lambda: group.received_loop or {"seed": seed}  # until `LoopProgress` takes over
+        group.has_common_end = self.split_batches
         group.awaits_load = self.store is not None and membership.processes.any(self.plan.resumes)
         return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group)
 

@@ -185,11 +185,10 @@ class _Merge:
                 self._receive()
 
     def _is_next_round_last(self) -> bool:
-        """Return whether `auto` is about to end a job with split batches, so that a fragment would only delay that."""
+        """Return whether all sites of `auto` are about to send all weights, which a fragment would only delay."""
         task = self._task
-        return bool(
-            task.sites and not self._chooser.is_fixed and task.sites.has_split and task.steps == task.total_steps
-        )
+        may_omit = task.sites and task.sites.has_common_end and not self._chooser.is_fixed
+        return bool(may_omit and task.steps == task.total_steps)
 
     def _send(self, turn: _Turn) -> None:
         if self._task.sites and turn.fragments != self._turn.fragments:

@@ -100,6 +100,7 @@ class ElasticGroup:
         statistics: The batch-norm statistics of all sites.
         interruption: What a checkpoint needs to know of a round in flight.
         awaits_load: Whether a saved state is sure to be offered, so that the site does not enter without it.
+        has_common_end: Whether all sites are sure to know the last step of the task, if this one does.
         place: That of the task. Set it before `attach`.
         joint: The criterion by which the sites stop the task together, if it has one.
         on_start: Function that is called once the site is in the job before the task's first step.
@@ -124,6 +125,7 @@ class ElasticGroup:
         self.rate_factor = 1.0
         self.choice = ""
         self.awaits_load = False
+        self.has_common_end = False
         self.proposed_choice: str | None = None
         self.place = TaskPlace()
         self.on_start: Callable[[], None] = lambda: None
@@ -449,12 +451,6 @@ class ElasticGroup:
     def would_wait(self) -> bool:
         """Return whether a round is still in flight, so that settling would hold training up. Collective."""
         return self.membership.processes.any(self._in_flight is not None and not self._in_flight.done())
-
-    @property
-    def has_split(self) -> bool:
-        """Whether this is a job with split batches, whose last round had several sites."""
-        last = self.membership.last
-        return bool(last and last.splits and len(last.arrivals) > 1)
 
     @property
     def has_news(self) -> bool:
