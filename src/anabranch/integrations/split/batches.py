@@ -27,14 +27,14 @@ class SplitOrder:
         self._accelerated = loader if hasattr(loader, "gradient_state") else None
         self._problem: UsageError | None = None
         try:
-            own = propose_recipe(source, module, split.processes.size, accumulate=1)
+            proposal = propose_recipe(source, module, split.processes.size, accumulate=1)
         except UsageError as error:
             if split.recipe is None:
                 raise
             self._problem = error  # The loop may only evaluate this loader.
         if split.recipe is None:
-            self._loader = split.open(source, own)
-            check_one_microbatch(own, self._loader.order.recipe)
+            self._loader = split.open(source, proposal)
+            check_one_microbatch(proposal, self._loader.order.recipe)
         else:
             self._loader = split.open_further(source, number)
         self.length = self._loader.order.length if source.length else 0

@@ -78,30 +78,30 @@ class LoopSplit:
         self.weight = GradientWeight(module, undo)
         self.rates = RaisedRates(optimizers, lambda: self._sites.rate_factor if self._sites else 1.0, undo)
 
-    def open(self, source: ExampleSource, own: Recipe, limit: int | None = None) -> PartLoader:
-        """Agree on the recipe, given the site's `own`, and return the loader of its part of `source`. Collective.
+    def open(self, source: ExampleSource, proposal: Recipe, limit: int | None = None) -> PartLoader:
+        """Agree on the recipe, given the site's `proposal`, and return the loader of its part of `source`. Collective.
 
         A pass takes at most `limit` microbatches of the whole site.
         """
         self._undo.callback(source.close)
-        own = Recipe(*self.processes.broadcast(*own))
-        order = JobOrder(source, own, limit)
+        proposal = Recipe(*self.processes.broadcast(*proposal))
+        order = JobOrder(source, proposal, limit)
         checksum = order.hash_order()
         if sum(self.processes.max(checksum, -checksum)):
             raise UsageError(
                 "The sites cannot divide the batches, because this site's processes already read different data. Give "
                 "all of them the whole data, with a DistributedSampler or none, or remove split_batches."
             )
-        own = own._replace(checksum=order.hash_data())
-        recipe = self._agree(own)
-        if recipe != own:
+        proposal = proposal._replace(checksum=order.hash_data())
+        recipe = self._agree(proposal)
+        if recipe != proposal:
             order = JobOrder(source, recipe, limit)
         self._first_microbatch = source.microbatch
         unit = "microbatches" if source.is_collated else "examples"
         text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
-        if recipe.batch != own.batch:
-            text += f" That is the first site's batch, in place of this one's {own.batch:,}."
-        if recipe != own and order.hash_data() != recipe.checksum:
+        if recipe.batch != proposal.batch:
+            text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
+        if recipe != proposal and order.hash_data() != recipe.checksum:
             text += (
                 " This site has other examples than the first, or another order, so each draws its share from its "
                 "own. An epoch then covers only that share of each site's data."
@@ -123,12 +123,12 @@ class LoopSplit:
     def _make_loader(self, order: JobOrder) -> PartLoader:
         return PartLoader(order, self.share, self.processes, self._seed)
 
-    def _agree(self, own: Recipe) -> Recipe:
+    def _agree(self, proposal: Recipe) -> Recipe:
         is_known = bool(self.state.any())
-        values = self.state.flatten().tolist() if is_known else list(own)
+        values = self.state.flatten().tolist() if is_known else list(proposal)
         if self._sites:
             values = self._sites.membership.agree_on_recipe(values, is_settled=is_known)
-        are_counts = len(values) == len(own) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
+        are_counts = len(values) == len(proposal) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
         if not (are_counts and all(values[: Recipe._fields.index("seed")])):
             raise make_definition_error("its batch is invalid")
         recipe = Recipe(*values)
@@ -179,12 +179,12 @@ class LoopSplit:
             announce(text)
 
 
-def check_one_microbatch(own: Recipe, job: Recipe) -> None:
-    """Raise a `UsageError` unless a site with its `own` recipe can take any part of the `job`'s batch at once."""
-    has_more_processes = own.microbatch == job.microbatch and own.batch > job.batch
-    if own.group != job.group or not (own.batch == job.batch or has_more_processes):
+def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
+    """Raise a `UsageError` unless a site with that `proposal` can take any part of the `job`'s batch at once."""
+    has_more_processes = proposal.microbatch == job.microbatch and proposal.batch > job.batch
+    if proposal.group != job.group or not (proposal.batch == job.batch or has_more_processes):
         raise UsageError(
-            f"This site's batches have {own.batch:,} examples in all processes, and the job's {job.batch:,}. Its loop "
-            "does its own accumulation, so it needs the batch and the accumulation of the first site. Give all sites "
-            "those that the smallest can take, and start that one first."
+            f"This site's batches have {proposal.batch:,} examples in all processes, and the job's {job.batch:,}. "
+            "Its loop does its own accumulation, so it needs the batch and the accumulation of the first site. Give "
+            "all sites those that the smallest can take, and start that one first."
         )

@@ -99,7 +99,7 @@ class ExampleSource:
 
     def make_loader(self, indices: Iterable[Any], generator: torch.Generator) -> DataLoader[Any]:
         """Return a loader of the microbatches with these `indices`. Its workers get their seeds from `generator`."""
-        # It begins anew whenever the site's share changes, which must not cost a start of the workers.
+        # It begins again whenever the site's share changes, which must not cost a start of the workers.
         options = self.options | {"generator": generator, "persistent_workers": self.options["num_workers"] > 0}
         if self.is_collated:
             return DataLoader(self.dataset, batch_size=None, sampler=indices, **options)

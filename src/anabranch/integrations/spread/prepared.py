@@ -265,7 +265,7 @@ class Epochs:
         text = f"The job has ended after its {steps:,} steps, so further passes over the loader are empty."
         if self._spare_passes > _MAX_SPARE_PASSES:
             raise UsageError(f"{text} End the loop when replica.steps reaches that number, or use replica.batches.")
-        self._say_once(notice, f"{text} To train in all epochs, raise or remove steps.")
+        self._say_once(notice, f"{text} To train in all epochs, raise steps or remove it.")
 
     def _iter_training_pass(self, source: _Source) -> Iterator[Any]:
         progress = self._progress
