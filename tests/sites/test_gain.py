@@ -74,9 +74,6 @@ def test_clock_finds_the_fixed_part_from_two_sizes_and_follows_a_slowdown(monkey
     clock.resize(24)
     assert (*train(40, 12), clock.fixed_examples) == pytest.approx((0.18, 31, 6))
     assert (*train(4, 12, slowness=2), clock.fixed_examples) == pytest.approx((0.36, 7, 6))
-    clock.resize(12)
-    assert train(1, 194, slowness=9) == (0, 0)
-    assert train(1, 194) == pytest.approx((2, 2))
 
 
 def measure(site, steps, waits, fixed=4.0):

@@ -10,7 +10,6 @@ TELLING_CHANGE = 1.4
 
 _LEAST_STEPS = 3  # The first step of a new size may compile or allocate.
 _LEAST_SECONDS = 0.3
-_LONG_SECONDS = 1.0  # Such steps vary little, and each with a wrong share costs much. So the shorter of two suffices.
 _RECENT_STEPS = 7
 _CLEAR_CHANGE = 1.4  # If the recent steps differ by this factor, the earlier ones no longer count.
 _LEAST_FIXED = 0.01  # 0 stands for a fixed part that is not known.
@@ -81,8 +80,7 @@ class StepClock:
         """Return the median time of the steps on that many `examples`, and their number. Too few give zeros."""
         durations = self._durations
         is_enough = len(durations) == _TIMED_STEPS or sum(durations) >= _LEAST_SECONDS
-        are_long = not self._is_queued and min(durations, default=0) >= _LONG_SECONDS
-        if self._sized_steps < (2 if are_long else _LEAST_STEPS) or not is_enough:
+        if self._sized_steps < _LEAST_STEPS or not is_enough:
             return 0.0, 0
         seconds = statistics.median_low(durations)
         recent = list(durations)[-_RECENT_STEPS:]
