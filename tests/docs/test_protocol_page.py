@@ -11,12 +11,13 @@ ROOT = Path(anabranch.__file__).parent
 TEXT = (Path(__file__).parents[2] / "docs/reference/protocol.md").read_text(encoding="utf-8")
 SOURCES = (
     "sites/**/*.py",
+    "integrations/**/*.py",
     "strategies/sync/*.py",
     "strategies/base.py",
     "training/site_run.py",
     "training/joining/*.py",
 )
-OTHER_WORDS = {"spread", "digest", "DEBUG", "anabranch.sites"}
+OTHER_WORDS = {"train", "fit", "out", "digest", "DEBUG", "anabranch.sites"}
 
 
 def list_definitions():
@@ -36,6 +37,7 @@ def list_definitions():
 def test_every_name_on_the_page_is_defined():
     in_map = re.findall(r"^ *([A-Z][\w.]+) +(\w+/[\w/]+\.py)", TEXT, re.MULTILINE)
     named = {*re.findall(r"`([A-Za-z_][\w.]*)`", TEXT), *(name for name, _ in in_map)} - OTHER_WORDS
+    named = {name.replace("replica.", "Spread.") for name in named}
     assert len(named) > 50
     assert named - list_definitions() == set()
     assert len(in_map) > 10
