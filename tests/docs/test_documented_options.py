@@ -176,6 +176,9 @@ def find_error(program: str, mention: Mention) -> str | None:
     try:
         (parse_as_command if program in COMMANDS else parse_as_script)(program, mention.arguments)
     except UsageError as error:
+        if mention.is_prose and re.match(r"the following arguments are required: \w", str(error)):
+            # argparse reports an unknown option only once it has all positional arguments.
+            return find_error(program, Mention(mention.line, program, ("1", *mention.arguments)))
         last = re.escape(standardize_arguments(mention.arguments)[-1])
         omission = rf"{last} needs a |argument {last}: expected |`anabranch \w+` needs "
         return None if mention.is_prose and re.match(omission, str(error)) else f"{program}: {error}"
