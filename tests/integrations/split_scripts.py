@@ -2,6 +2,7 @@
 
 Each example repeats a token of its own, by which the embedding records it. East then trains again, alone.
 In the test "kill", west is slower and kills itself once. In "exact", SGD with a mean in every step equals one site.
+In "gradients", AdamW with clipping does so under allreduce. "kill" is followed by "local" or "exact".
 """
 
 import json
@@ -48,7 +49,7 @@ def record(embedding, name, get_step):
         tokens = inputs[0][inputs[0] > 1].tolist()
         with Path(f"{name}.jsonl").open("a") as file:
             file.write(json.dumps([get_step(), tokens]) + "\n")
-        if (name, TEST) == ("west", "kill"):
+        if name == "north" or (name, TEST) == ("west", "kill"):
             time.sleep(0.02 * len(inputs[0]))
 
     embedding.register_forward_pre_hook(note)
@@ -126,6 +127,8 @@ def run_trainer(name, site, kind="plain", accumulate=1):
     settings |= {"logging_steps": 3, "save_steps": 8, "learning_rate": 0.01, "seed": 1 + (name == "west")}
     if TEST == "exact":
         settings |= {"optim": "sgd", "max_grad_norm": 0}
+    elif TEST == "gradients":
+        settings |= {"max_grad_norm": 0.1, "adam_epsilon": 1e-5}  # A smaller one would amplify the rounding errors.
     trainer = make_trainer(kind, model, settings)
     if name != "alone":
         trainer.add_callback(SpreadCallback(**site))
@@ -164,6 +167,7 @@ def run_lightning(name, site):
     microbatch, accumulate = (2, 2) if name == "west" else (3, 2)
     callbacks = [SpreadCallback(**site), ModelCheckpoint(name, save_last=True)]
     settings = {"accumulate_grad_batches": accumulate, "log_every_n_steps": 3, "enable_progress_bar": False}
+    settings |= {"gradient_clip_val": 0.1} if TEST == "gradients" else {}
     trainer = lightning.Trainer(
         accelerator="cpu", devices=PROCESSES, max_epochs=EPOCHS, callbacks=callbacks, logger=False, **settings
     )
@@ -186,7 +190,7 @@ FRAMEWORKS = {
 
 def main(name, **site):
     torch.manual_seed(0)
-    strategy = "averaging --every 1" if TEST == "exact" else "auto"
+    strategy = "averaging --every 1" if TEST == "exact" else "auto --delay 1" if METHOD == "local" else "allreduce"
     model, steps, logs = FRAMEWORKS[FRAMEWORK](name, {"strategy": strategy, "split_batches": True, **site})
     if os.environ.get("RANK", "0") == "0":
         torch.save({"steps": steps, "logs": logs, "weights": model.state_dict()}, f"{name}.pt")
@@ -194,6 +198,7 @@ def main(name, **site):
 
 if __name__ == "__main__":
     FRAMEWORK, TEST, NAME, ADDRESS = sys.argv[1:]
-    main(NAME, join=ADDRESS, token_file=f"{NAME}.token", min_sites=2)
+    TEST, _, METHOD = TEST.partition(" ")
+    main(NAME, join=ADDRESS, token_file=f"{NAME}.token", min_sites=len(list(Path().glob("*.token"))))
     if NAME == "east":
-        main("alone", join=dist.HashStore())
+        main("alone", join=dist.HashStore(), strategy="averaging --every 1")

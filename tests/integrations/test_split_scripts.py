@@ -22,8 +22,10 @@ def launch(framework, tmp_path, request):
     """A function that starts a site. It returns once the job has a first one."""
     relay = RelayCoordinator(tmp_path)
 
-    def launch(test, name, processes=1):
-        (tmp_path / f"{name}.token").write_text(relay.invite(name)["token"])
+    def launch(test, name, processes=1, sites=("east", "west")):
+        for site in sites:
+            if not (path := tmp_path / f"{site}.token").exists():
+                path.write_text(relay.invite(site)["token"])
         python = make_torchrun_command(processes) if processes > 1 else [sys.executable]
         command = [*python, split_scripts.__file__, framework, test, name, relay.address]
         environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
@@ -40,7 +42,7 @@ def launch(framework, tmp_path, request):
 
 def read_results(processes, folder):
     wait_until(lambda: any(x.poll() for x in processes) or all(x.poll() == 0 for x in processes), 90)
-    assert [x.poll() for x in processes] == [0, 0]
+    assert [x.poll() for x in processes] == [0] * len(processes)
     east, west, alone = (torch.load(folder / f"{name}.pt") for name in ("east", "west", "alone"))
     assert east["steps"] == west["steps"] == alone["steps"]
     torch.testing.assert_close(east["weights"], west["weights"], rtol=0, atol=0)
@@ -56,9 +58,9 @@ def read_tokens(path):
 
 @pytest.mark.parametrize("framework", split_scripts.FRAMEWORKS)
 def test_sites_take_the_examples_of_a_lone_site_and_end_equal_after_a_kill(launch, tmp_path):
-    first = launch("kill", "east")
-    assert launch("kill", "west").wait(scale_timeout(90)) in (-signal.SIGKILL, 128 + signal.SIGKILL)
-    read_results([first, launch("kill", "west")], tmp_path)
+    first = launch("kill local", "east")
+    assert launch("kill local", "west").wait(scale_timeout(90)) in (-signal.SIGKILL, 128 + signal.SIGKILL)
+    read_results([first, launch("kill local", "west")], tmp_path)
     east, west, alone = (read_tokens(tmp_path / f"{name}.jsonl") for name in ("east", "west", "alone"))
     absent = alone.keys() - west.keys()
     assert min(absent) == split_scripts.KILL_STEP
@@ -86,3 +88,28 @@ def test_sgd_with_a_mean_in_each_step_gives_the_weights_and_logs_of_a_lone_site(
         return  # Its own mean over the processes assumes that they have equal batches.
     assert east["logs"] == pytest.approx(alone["logs"], rel=1e-5)
     assert west["logs"] == pytest.approx(alone["logs"], rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("framework", "sites"),
+    [
+        ("trainer", {"east": 1, "west": 1}),
+        ("trainer", {"east": 1, "west": 2, "north": 1}),
+        ("lightning", {"east": 1, "west": 1}),
+        ("accelerate", {"east": 1, "west": 2}),
+    ],
+)
+def test_adamw_with_the_mean_gradient_gives_the_weights_and_logs_of_a_lone_site(sites, launch, tmp_path):
+    east, _, alone = read_results([launch("gradients", *site, sites) for site in sites.items()], tmp_path)
+    torch.testing.assert_close(east["weights"], alone["weights"])
+    assert east["logs"] == pytest.approx(alone["logs"], rel=1e-5)
+
+
+@pytest.mark.parametrize("framework", ["loop", "accelerate", "trainer", "lightning"])
+def test_killed_site_returns_to_exact_steps_without_its_outdated_optimizer(launch, tmp_path, capfd):
+    first = launch("kill exact", "east")
+    assert launch("kill exact", "west").wait(scale_timeout(90))
+    read_results([first, launch("kill exact", "west")], tmp_path)
+    output = " ".join("".join(capfd.readouterr()).split())
+    assert "weights differ" not in output
+    assert "follows the oldest" not in output

@@ -43,7 +43,7 @@ def draw_message(rng, job, site):
                 "kind": "arrive",
                 "attempt": job.attempt,
                 "site": site,
-                "arrival": [4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0, 7, 1.5, 0.01, 1, 2, 9],
+                "arrival": [4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0, 7, 1.5, 1, 1, 2, 9, 0],
                 "choice": rng.choice([None, "{", '{"every": 2}']),
             }
         ]

@@ -42,13 +42,11 @@ def unscale_gradients(scaler: Any, optimizer: Optimizer, *, allow_float16: bool)
     return any(flag.item() for flag in state["found_inf_per_device"].values())
 
 
-def report_overflow(scaler: Any, optimizer: Optimizer) -> None:
-    """Make `scaler` skip the next step of `optimizer` and lower its scale, as if it had found an overflow itself."""
+def report_overflow(scaler: Any, optimizer: Optimizer, *, overflow: bool = True) -> None:
+    """Replace what `scaler` has found. After an `overflow`, it skips the step of `optimizer` and lowers its scale."""
     flags = scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"]
-    flags[scaler._scale.device] = torch.ones_like(scaler._scale)
-
-
-# DDP, FSDP and checkpoints
+    flags.clear()
+    flags[scaler._scale.device] = torch.full_like(scaler._scale, overflow)
 
 
 def get_running_ddp() -> DistributedDataParallel | None:

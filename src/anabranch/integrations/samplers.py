@@ -48,3 +48,10 @@ def find_length(loader: object) -> int:
 def get_loader_options(loader: object) -> dict[str, Any]:
     """Return the arguments of a `DataLoader` that loads and collates its examples as `loader` does."""
     return {name: getattr(loader, name) for name in _LOADER_OPTIONS}
+
+
+def count_rows(batch: object) -> int:
+    """Return the length of the first axis if all tensors of `batch` agree on it, and otherwise 0."""
+    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch]
+    lengths = {len(x) for x in parts if isinstance(x, torch.Tensor) and x.dim()}
+    return lengths.pop() if len(lengths) == 1 else 0

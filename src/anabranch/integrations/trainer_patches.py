@@ -29,6 +29,7 @@ from anabranch.integrations.compat import (
 )
 from anabranch.integrations.ddp_sites import DDPSite
 from anabranch.integrations.joined import JoinedTrainer
+from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.integrations.trainer_split import TrainerSplit
@@ -65,6 +66,8 @@ def patch_trainer(attachment: Attachment, call: TrainingCall) -> None:
     capabilities = capabilities_of(replica.strategy)
     if capabilities.averages_gradients:
         attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
+    elif attachment.is_site:
+        attachment.intercept(trainer.accelerator, "clip_grad_norm_", partial(_clip_as_chosen, replica, scaler))
     if args.average_tokens_across_devices and replica.comm.size > 1 and not capabilities.shares_gradients:
         for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
             attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
@@ -213,7 +216,21 @@ class TrainerSite:
             return [], None
         if self._trainer.control.should_training_stop:
             return [], None
+        if batches:
+            self._count_tokens(batches[1])
         return self._split.get_batches(get_batches, *args) if self._split else batches
+
+    def _count_tokens(self, tokens: Any) -> None:
+        """Let an exact step of added batches count by the `tokens` by which the trainer divides its loss, if any."""
+        progress = get_progress(self._attachment.replica)
+        args = self._trainer.args
+        if (
+            progress.is_exact
+            and tokens is not None
+            and getattr(self._trainer, "loss_is_scaled_for_ga", None) is not False
+        ):
+            processes = args.world_size if args.average_tokens_across_devices else 1
+            progress.count_tokens(float(torch.as_tensor(tokens).flatten()[0]) / processes)
 
     def _end_skipping(self) -> None:
         """Once the trainer has caught up, evaluate if that was due. The other sites may wait for its metrics."""
@@ -454,6 +471,10 @@ def _count_site_tokens(
 def _finishing_first(attachment: Attachment) -> Iterator[None]:
     attachment.finish()
     yield
+
+
+def _clip_as_chosen(replica: Spread, scaler: Any, clip: Any, *args: Any) -> Any:
+    return _clip_average(replica, scaler, *args) if get_progress(replica).is_exact else clip(*args)
 
 
 def _clip_average(

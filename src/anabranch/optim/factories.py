@@ -71,7 +71,7 @@ def make_optimizers(factory: OptimizerFactory, argument: object, name: str) -> l
         kind = type(optimizer).__name__
         if not isinstance(optimizer, Optimizer):
             raise UsageError(f"The {name} function returned {kind}. Return a torch optimizer, or a list of them.")
-        if _step_needs_arguments(optimizer):
+        if step_needs_arguments(optimizer):
             raise UsageError(
                 f"{kind} needs a closure that recomputes the loss, but a strategy provides one gradient per step. Use "
                 "another optimizer. For L-BFGS, use the strategy 'sandblaster'."
@@ -101,7 +101,7 @@ def make_scheduler(factory: SchedulerFactory, optimizer: Optimizer) -> LRSchedul
         raise UsageError(f"The scheduler function returned {kind}. Return a scheduler from torch.optim.lr_scheduler.")
     if scheduler.optimizer is not optimizer:
         raise UsageError(f"The {kind} belongs to another optimizer. Create it for the argument of the function.")
-    if _step_needs_arguments(scheduler):
+    if step_needs_arguments(scheduler):
         raise UsageError(
             f"{kind} needs a metric at each step, but a scheduler is stepped after every update without one. Use a "
             "scheduler that depends only on the number of updates."
@@ -116,7 +116,8 @@ def _call(factory: Callable[[Any], object], argument: object, name: str) -> Any:
         raise wrap_user_exception(f"The {name} function", error) from error
 
 
-def _step_needs_arguments(stepper: Optimizer | LRScheduler) -> bool:
+def step_needs_arguments(stepper: Optimizer | LRScheduler) -> bool:
+    """Return whether the method `step` of `stepper` needs an argument, such as a closure or a metric."""
     try:
         inspect.signature(type(stepper).step).bind(stepper)
     except TypeError:

@@ -19,7 +19,7 @@ from anabranch.optim.named import make_named_optimizer
 from anabranch.optim.partition import Cuts, Partition, divide_weights
 from anabranch.optim.schedules import SCHEDULE_KEYS, Schedules
 from anabranch.optim.settings import RuleSettings
-from anabranch.optim.stored import SETTINGS_KEY, UserSettings
+from anabranch.optim.stored import PER_WEIGHT, SETTINGS_KEY, UserSettings
 from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.torch_compat import add_to_each
 
@@ -422,6 +422,15 @@ class FlatOptimizer:
         if self._partition:
             state |= {name: self._partition.gather(x) for name, x in sorted(state.items()) if _is_per_weight(name, x)}
         return state
+
+    def share_state(self) -> dict[str, Tensor]:
+        """Return the state without the schedule, for another site, as `sharing.py` describes."""
+        return {PER_WEIGHT + name if _is_per_weight(name, x) else name: x for name, x in self._get_state().items()}
+
+    def adopt_state(self, tensors: Mapping[str, Tensor]) -> None:
+        """Replace the state with what `share_state` has returned at another site."""
+        self._optimizer.state.clear()
+        self._load_state({name.removeprefix(PER_WEIGHT): x for name, x in tensors.items()})
 
     def check_state(self, state: Mapping[str, Tensor]) -> None:
         """Raise `CheckpointError` unless `state` was saved with the same user-defined optimizers and schedulers."""

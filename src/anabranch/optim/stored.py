@@ -16,6 +16,7 @@ from anabranch.errors import CheckpointError
 from anabranch.utils.notices import notice
 
 SETTINGS_KEY = "settings"
+PER_WEIGHT = "per weight."
 _STRUCTURE_KEY = "structure"
 _FORMAT = 1
 _MIN_PADDED_LENGTH = 4096

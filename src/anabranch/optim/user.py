@@ -232,6 +232,16 @@ class TorchOptimizers(FlatOptimizer):
             ]
         return encode_state(states)
 
+    def share_state(self) -> dict[str, Tensor]:
+        from anabranch.optim.sharing import share_optimizers  # Only sites need it.
+
+        return share_optimizers(self._optimizers, self._parameters)
+
+    def adopt_state(self, tensors: Mapping[str, Tensor]) -> None:
+        from anabranch.optim.sharing import adopt_optimizers
+
+        adopt_optimizers(self._optimizers, self._parameters, tensors)
+
     def _load_state(self, state: dict[str, Tensor]) -> None:
         for optimizer, saved in zip(self._optimizers, decode_state(state), strict=True):
             pairs = zip(optimizer.param_groups, saved["param_groups"], strict=True)

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
     from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share
     from anabranch.sites.log.step_clock import StepClock
-    from anabranch.sites.log.verdicts import Arrival
+    from anabranch.sites.log.verdicts import DIFFERENT_WEIGHTS, Arrival
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
@@ -83,6 +83,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CLOSING",
+    "DIFFERENT_WEIGHTS",
     "ENDING",
     "EXAMPLES_HASH",
     "HASH_BITS",
@@ -169,7 +170,7 @@ export_lazily(
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
         "sites.log.shares": "divide_batch divide_equally locate_share",
-        "sites.log.verdicts": "Arrival",
+        "sites.log.verdicts": "DIFFERENT_WEIGHTS Arrival",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

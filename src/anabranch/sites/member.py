@@ -33,6 +33,8 @@ from anabranch.sites.monitoring.gain_meter import GainMeter
 from anabranch.sites.monitoring.monitor import OVERLOADED
 from anabranch.sites.monitoring.progress import ProgressMeter
 from anabranch.sites.monitoring.remarks import Remarks, list_dropped, list_rejected
+from anabranch.sites.monitoring.round_log import Record as Record
+from anabranch.sites.monitoring.round_log import RoundLog
 from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol.layout import Layout
 from anabranch.sites.protocol.mesh import Mesh
@@ -49,7 +51,6 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
 T = TypeVar("T")
-Record = dict[str, Any]
 Export = Callable[[], State]
 """A function that finishes any round in flight, and returns what a newcomer needs."""
 
@@ -134,7 +135,7 @@ class Membership:
         record: Function that receives each entry of the membership log. Default: append it to the attribute `log`.
 
     Attributes:
-        log: The membership log: an entry for each round of this site, and for each of its admissions.
+        log: The membership log: the rounds of this site, and its admissions.
         max_log: The number of the latest entries that `log` keeps, or None for all.
         has_left: Whether the site has ended its training while the others continue.
         is_left_out: Whether the site's update had no part in the last round, because it was not finite or too large.
@@ -178,7 +179,7 @@ class Membership:
         self.log: list[Record] = []
         self.max_log: int | None = None
         self._is_provisional = True  # until the site has loaded a state or has begun to train
-        self._record = record or self.log.append
+        self._round_log = RoundLog(record or self.log.append)
         self._blocked_since: float | None = None
         self._wait_level = 0  # 1 once the wait is in the log, and 2 once there was a warning
         self._awaited = ""  # what has blocked the current round
@@ -240,6 +241,7 @@ class Membership:
         """Leave the training job and close this process's connections, without waiting for any other process."""
         self.protocol.close()
         self.activity.find_activity = str  # It refers to the model.
+        self._round_log.flush()
 
     def attach_state(
         self,
@@ -461,6 +463,7 @@ class Membership:
             self._warn(warning)
         self._members = members
         if job.is_finished:
+            self._round_log.flush()
             self.protocol.wait_for_members_to_finish(list(last.weights))
         elif pending.proposal.length:
             entry = {"step": last.step, "contributors": contributors, "members": members, "dropped": list_dropped(last)}
@@ -793,7 +796,9 @@ class Membership:
         _, number, history = self.position
         if task := self.protocol.client.status.task:
             entry["task"] = task
-        self._record({"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry})
+        is_exact = kind == "round" and self.last is not None and self.last.is_exact
+        entry = {"kind": kind, "time": round(time.time(), 3), "round": number, "id": history, **entry}
+        self._round_log.add(entry, may_join=is_exact)
         if self.max_log:
             del self.log[: -self.max_log]
 

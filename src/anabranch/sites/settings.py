@@ -24,7 +24,7 @@ _MIN_SITES_REMEDY = "To change that number, stop all sites, and resume them with
 _SIZE = "the number of processes per site"
 _SIZE_REMEDY = (
     "Sites can differ in size only if each shards all parameters by rows, as fully_shard does, or none. Under tensor "
-    "parallelism, allreduce or an outer_optimizer, give all sites the same processes"
+    "parallelism, allreduce without a relay or an outer_optimizer, give all sites the same processes"
 )
 
 
@@ -56,16 +56,13 @@ def check_site_options(name: object, min_replicas: object, deadline: object, sta
 def check_fixed_options(
     min_replicas: int | None, deadline: float | None, address: object = None, start_sites: int | None = None
 ) -> None:
-    """Raise a `UsageError` unless the options suit allreduce, which needs a fixed number of sites and waits for all.
+    """Raise a `UsageError` unless the options suit allreduce with a coordinator at `address`.
 
-    `min_replicas`, the number of sites, must be set. `deadline`, the time to wait for a slow site, must be None. The
-    coordinator's `address` must not be that of a relay.
+    Without a relay, it needs a fixed number of sites and waits for all. `min_replicas`, that number, must then be set.
+    `deadline`, the time to wait for a slow site, must be None.
     """
     if is_relay_address(address):
-        raise UsageError(
-            "allreduce cannot run through the relay at an https:// address, since each step would cross it. Use "
-            "auto or diloco, or a coordinator without keys in a private network."
-        )
+        return
     if start_sites is not None:
         raise UsageError(f"allreduce always needs all of its sites. Remove {flag('start_sites')}, or use auto.")
     if min_replicas is None:

@@ -1,5 +1,7 @@
 """`auto`: `streaming-diloco` with `carry`, whose settings the sites choose while they train.
 
+Sites that split their batches take the exact steps of `allreduce` instead, for as long as their link allows it.
+
 It is not an algorithm of its own, so the catalogue does not list it. `sync/choice.py` has the rule, and `sync/tuner.py`
 the measurements.
 """

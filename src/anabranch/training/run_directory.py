@@ -660,7 +660,11 @@ def describe_sites(membership: list[dict[str, Any]]) -> str:
         return ""
     total: int = rounds[-1]["round"]
     # A job that resumes from a checkpoint repeats the rounds after it.
-    contributors = {entry["round"]: len(entry["contributors"]) for entry in rounds if entry["round"] <= total}
+    contributors = {
+        number: len(entry["contributors"])
+        for entry in rounds
+        for number in range(entry["round"] - entry.get("rounds", 1), min(entry["round"], total))
+    }
     complete, missed = [*contributors.values()].count(sites), total - len(contributors)
     text = f"one of {sites:,} sites; all took part in {complete:,} of {format_count(total, 'round')}"
     if idle := names - {name for entry in rounds for name in entry["contributors"]}:

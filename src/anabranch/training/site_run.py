@@ -221,6 +221,7 @@ class SiteRun:
             )
             sites.place = self._find_place(number)
             sites.on_start = start
+            sites.has_gradients = not isinstance(self._model, DBN)
             journal.store_job(partial(_describe_job, sites))
             while received := sites.catch_new_state(partial(self._run_strategy, sites, task, network, base, state)):
                 base = None
@@ -365,7 +366,7 @@ class SiteRun:
             min_sites=options.min_replicas,
             start_sites=options.start_sites,
             deadline=options.deadline,
-            needs_equal_sites=needs_equal_sites(strategy, module) or is_divided_otherwise,
+            needs_equal_sites=needs_equal_sites(strategy, module, options.join) or is_divided_otherwise,
             remedies=REMEDIES,
             may_start=self.run.may_start_job,
             record=self._record,
@@ -392,7 +393,8 @@ class SiteRun:
         first = self._phases[0]
         module = self.replica.get_full_model(self._model)
         epoch_steps = first.epoch_steps or task.shard.steps
-        settings = describe_strategy(first.strategy, "join") | describe_settings(run, total_steps, epoch_steps)
+        settings = describe_strategy(first.strategy, "join", run.config.parallel.join)
+        settings |= describe_settings(run, total_steps, epoch_steps)
         if run.finetuning:
             last = describe_strategy(self._phases[-1].strategy, "join")
             settings |= {f"{name} in fine-tuning": value for name, value in last.items()}
@@ -497,7 +499,7 @@ class SiteRun:
 def _describe_job(sites: ElasticGroup) -> dict[str, Any]:
     """Return what a checkpoint stores of the job. The options of its definition include what `auto` has chosen."""
     definition = sites.membership.settings.definition
-    options = {**definition.options, **parse_choice(sites.choice)}
+    options = {**definition.options, **parse_choice("" if sites.is_exact else sites.choice)}
     origin = {"base": sites.membership.base, "rollbacks": sites.membership.rollbacks}
     identity = {"id": format_job(sites.membership.position.job_id), "sites": sites.membership.recovery.describe()}
     return {"definition": replace(definition, options=options).to_json(), **origin, **identity}

@@ -1,7 +1,7 @@
 """The report section of a site that shows who took part in each round of its job."""
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby
+from itertools import accumulate, groupby
 
 import numpy as np
 
@@ -26,8 +26,9 @@ def build_membership_section(run: Run) -> Section | None:
     axes = Axis("step"), Axis("site", ticks=tuple(range(1, len(names) + 1)))
     changes = list(_iter_changes(run.membership))
     caption = "Changes" if len(changes) <= _MAX_CHANGES else f"The last {_MAX_CHANGES} of {len(changes):,} changes"
+    count = sum(entry.get("rounds", 1) for entry in rounds)
     text = (
-        f"This site, {run.config['parallel'].get('site')}, took part in {format_count(len(rounds), 'round')}, and "
+        f"This site, {run.config['parallel'].get('site')}, took part in {format_count(count, 'round')}, and "
         f"waited {format_duration(sum(entry['waited'] for entry in rounds))} for them. membership.jsonl lists them all."
     )
     if run.summary is None:
@@ -59,7 +60,8 @@ def _build_series(name: str, row: int, rounds: Sequence[Json]) -> Series:
     """Return the first and the last step of each unbroken run of rounds to which the site contributed."""
     steps: list[float] = []
     rows: list[float | None] = []
-    runs = groupby(enumerate(rounds), lambda pair: (name in pair[1]["contributors"], pair[1]["round"] - pair[0]))
+    counted = zip(accumulate(entry.get("rounds", 1) for entry in rounds), rounds, strict=True)
+    runs = groupby(counted, lambda pair: (name in pair[1]["contributors"], pair[1]["round"] - pair[0]))
     for (has_contributed, _), pairs in runs:
         if has_contributed:
             span = [entry["step"] for _, entry in pairs]

@@ -66,6 +66,7 @@ class PartLoader:
         batch = order.seek(turn, index)
         parts = self._cut(batch, share)
         self.examples = sum(len(run) for _, run in self._iter_runs(batch, share))
+        share.is_spare = share.place[0] * share.least * order.recipe.group >= sum(map(len, batch))
         if order.source.is_stream:
             return [part._replace(inputs=order.source.collate(part.inputs)) for part in parts]
         if self._prefetched != (order.turn, order.index, share.positions, share.place):

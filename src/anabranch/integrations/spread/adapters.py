@@ -149,7 +149,7 @@ class UserLoop(Objective):
 
         The arguments are ignored, because the user's training loop has already run the backward pass.
         """
-        self._update(replaced=False)
+        self.wait_for_update(replaced=False)
         return 0.0
 
     def record_norm(self, gradient: Tensor) -> None:
@@ -164,7 +164,7 @@ class UserLoop(Objective):
         for index, part in enumerate(self.gradients.split(gradient)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
-        self._update(replaced=True)
+        self.wait_for_update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
         """Return the current flat weights, unchanged.
@@ -186,12 +186,13 @@ class UserLoop(Objective):
             parameter.grad = values.to(parameter.dtype).to_sparse(local.sparse_dim())
         elif local is None and index in self._sparse:
             parameter.grad = values.to(parameter.dtype).to_sparse(1)
-        elif (values.dtype, values.stride()) == (parameter.dtype, parameter.stride()):
+        elif (values.dtype, values.device, values.stride()) == (parameter.dtype, parameter.device, parameter.stride()):
             parameter.grad = values
         else:  # fused optimizers assume that a gradient has its parameter's memory format
             parameter.grad = torch.empty_like(parameter).copy_(values)
 
-    def _update(self, *, replaced: bool) -> None:
+    def wait_for_update(self, *, replaced: bool) -> None:
+        """Pause until the user's optimizer has stepped, with gradients that the strategy has `replaced` or not."""
         self.updating = True
         self.replaced = replaced
         _wait_for_loop()

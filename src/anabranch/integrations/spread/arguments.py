@@ -38,6 +38,7 @@ DEFAULT_STRATEGY = DefaultStr("allreduce")
 """The default of `spread` and the callbacks. Unlike an explicit "allreduce", it yields to "auto" for sites."""
 
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
+_OF_LOCAL_STEPS = ("every", "fragments", "delay", "outer_learning_rate", "outer_momentum")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -122,8 +123,10 @@ def check_split(split_batches: object, examples: int | None, examples_per_step: 
         raise UsageError(f"With split_batches, each site counts by its share, and not by {name}. Remove one of them.")
 
 
-def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> None:
+def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy, *, has_sites: bool = False) -> None:
     name = catalogue.name_of(strategy)
+    if has_sites and name == AUTO and all(getattr(strategy, option) is None for option in _OF_LOCAL_STEPS):
+        return  # It takes exact steps if an optimizer needs them.
     for optimizer in optimizers:
         if name and switches_weights(optimizer) and not capabilities_of(strategy).shares_gradients:
             raise UsageError(

@@ -150,6 +150,8 @@ class LoopCheckpoints:
             autosave.end_step()
 
     def _collect(self) -> Snapshot:
+        if stepper := self._runners[0].stepper:
+            stepper.adopt_received()
         state = self._drop_toggled(self._read_state(), MODULE_PREFIX)
         sparse = [name for name in state if may_have_placeholders(name)]
         content: dict[str, Any] = {

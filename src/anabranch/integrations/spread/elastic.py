@@ -24,11 +24,13 @@ from anabranch.errors import UsageError, flag
 from anabranch.integrations.spread.arguments import check_examples, resolve_strategy
 from anabranch.integrations.spread.averages import Averages
 from anabranch.integrations.spread.connection import find_timeout
+from anabranch.integrations.spread.exact import describe_optimizers
 from anabranch.integrations.spread.generators import SiteGenerators
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.integrations.spread.workers import is_tensor_parallel
 from anabranch.integrations.spread.wrappers import find_ddp_group
+from anabranch.optim.factories import switches_weights
 from anabranch.seeding import get_script_seed
 from anabranch.sites import (
     LOCAL,
@@ -45,6 +47,7 @@ from anabranch.sites import (
     check_fixed_options,
     check_site_options,
     find_coordinator,
+    is_relay_address,
     make_token,
 )
 from anabranch.strategies import Strategy
@@ -58,6 +61,7 @@ from anabranch.strategies.sync.opening import CommonLaunch, open_site
 from anabranch.strategies.sync.shared_settings import (
     describe_module,
     describe_strategy,
+    has_fixed_sites,
     list_strategy_values,
     needs_equal_sites,
 )
@@ -73,6 +77,7 @@ _REMEDIES = {
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
     "the value of ": "Give all sites the same values in agree",
     SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
+    "the optimizer": "Give all sites the same optimizer, since they share its state",
     "the tokenizer": "Load the same tokenizer at all sites",
     "the chat template": "Load the same tokenizer at all sites",
 }
@@ -106,6 +111,7 @@ class ElasticOptions:
     start_sites: int | None = None
     averages: Averages | None = None
     split_batches: bool = False
+    optimizers: Sequence[Optimizer] = ()
 
     @property
     def _option(self) -> str:
@@ -129,10 +135,10 @@ class ElasticOptions:
             unused = "site" if self.site else "min_sites" if self.min_replicas else "deadline"
             unused = "examples_per_step" if batch else unused
             raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
-        describe_strategy(strategy, self._option, may_be_fixed=not self.survive)
-        if exchange_of(strategy).sites == "fixed":
+        describe_strategy(strategy, self._option, self.store, may_be_fixed=not self.survive)
+        if has_fixed_sites(strategy, self.store):
             if self.split_batches:
-                raise UsageError("split_batches needs a strategy whose sites may fail and join. Use 'auto'.")
+                raise UsageError("With allreduce, split_batches needs a coordinator with keys. Use that, or 'auto'.")
             check_fixed_options(self.min_replicas, self.deadline, self.store, self.start_sites)
         elif len(optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
@@ -256,9 +262,10 @@ class ElasticOptions:
         averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
         changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
         length = {"the number of steps": "unset"} if self.split_batches and not self.plan.is_offer else {}
+        optimizer = describe_optimizers(self.optimizers) if self._may_be_exact(strategy) else {}
         definition = JobDefinition(
             {"model": LOCAL, "optimizer": LOCAL, SPLIT_BATCHES: self.split_batches, **list_strategy_values(strategy)},
-            describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module),
+            describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module) | optimizer,
             describe_meaning(module, processes.allreduce, changing) | length | dict(self.plan.properties),
         )
         return open_site(
@@ -270,11 +277,16 @@ class ElasticOptions:
             min_sites=self.min_replicas,
             start_sites=self.start_sites,
             deadline=self.deadline,
-            needs_equal_sites=needs_equal_sites(strategy, module),
+            needs_equal_sites=needs_equal_sites(strategy, module, coordinator),
             launch=launch,
             remedies=_REMEDIES,
             history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
         )
+
+    def _may_be_exact(self, strategy: Strategy) -> bool:
+        if catalogue.name_of(strategy) == AUTO:
+            return self.split_batches or any(map(switches_weights, self.optimizers))
+        return exchange_of(strategy).sites == "fixed" and not has_fixed_sites(strategy, self.store)
 
     def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
         steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
@@ -290,7 +302,7 @@ class ElasticOptions:
 
 def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:
     """Return the strategy of a site that has named none: allreduce if these arguments allow it, and otherwise auto."""
-    if store is not None and set(options) <= catalogue.find("allreduce").takes.keys():
+    if store is not None and not is_relay_address(store) and set(options) <= catalogue.find("allreduce").takes.keys():
         with suppress(UsageError):
             check_fixed_options(min_sites, deadline, store)
             return "allreduce"

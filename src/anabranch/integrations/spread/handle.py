@@ -194,6 +194,7 @@ class Spread:
 
         A round's entry has its "step" and its "contributors", the sites whose updates were averaged. The log is empty
         unless `spread` was called with `survive` or `store`. With "auto" or `carry`, it has the last 10,000 entries.
+        An entry with "rounds" stands for that many exact steps.
         """
         return self._elastic_group.membership.log if self._elastic_group else ()
 
@@ -423,19 +424,26 @@ class Spread:
         with self._guard() if self._shard_group else nullcontext():
             self._restore_local()
 
-    def average_gradients(self, optimizer: Optimizer | None = None, *, scaler: Any = None) -> None:
+    def average_gradients(
+        self, optimizer: Optimizer | None = None, *, scaler: Any = None, tokens: float | Tensor | None = None
+    ) -> None:
         """Under "allreduce", average the gradients now instead of in the next step. Every rank must call this method.
 
         Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The optimizer's
-        step must follow. With other strategies, each rank clips its own gradients and this method does nothing.
+        step must follow. The same holds while "auto" takes exact steps. Otherwise each rank clips its own gradients.
 
         Args:
             optimizer: The optimizer that steps next. Default: all optimizers.
             scaler: The loop's `GradScaler`, if it has one. Call its `unscale_` first.
+            tokens: The number of terms over which this process's loss is a mean, if its examples differ in length.
+                Sites then count by those. All must pass it, or none.
         """
         selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
+        if tokens is not None and not self._finished:
+            self._progress.count_tokens(_to_number("tokens", tokens))
         for group, candidate in zip(self._groups, self._setup.optimizers, strict=False):
-            for runner in group.runners if candidate in selected and not self._finished else ():
+            is_selected = candidate in selected or self._elastic_group  # A site has one runner for all.
+            for runner in group.runners if is_selected and not self._finished else ():
                 runner.average_gradients(scaler)
 
     @with_default_modes

@@ -210,7 +210,7 @@ def spread(
         check_examples(examples, resolved_strategy)
         check_split(split_batches, examples, examples_per_step)
         if store is not None:
-            check_optimizers(optimizers, resolved_strategy)
+            check_optimizers(optimizers, resolved_strategy, has_sites=True)
         check_module(module)
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
@@ -245,6 +245,7 @@ def spread(
                     start_sites=start_sites,
                     averages=copies,
                     split_batches=bool(split_batches),
+                    optimizers=optimizers,
                 )
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
             name = elastic.find_name() if elastic else ""
@@ -287,7 +288,7 @@ def spread(
                 )
                 _check_same_sharding(comm, shards)
                 if comm.size > 1:
-                    check_optimizers(optimizers, resolved_strategy)
+                    check_optimizers(optimizers, resolved_strategy, has_sites=survive)
                 if not survive:
                     comm = undo.enter_context(
                         open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)

@@ -272,6 +272,7 @@ class Epochs:
         passes = self._passes
         counts_steps = bool(self._setup.steps_per_epoch)
         batches = None
+        batch = None
         position = 0
         skipped_steps = None
         while not (progress.has_ended or passes.turn < passes.number):
@@ -287,7 +288,7 @@ class Epochs:
             if 0 < self.count_batches(source) <= target and not (counts_steps and taken):
                 # A loop that has begun within the pass cannot tell its last batch from the index.
                 if is_partial and taken + 1 == pass_steps and passes.ends_with_short_step(self.count_batches(source)):
-                    progress.skip_step()
+                    yield from progress.pass_step(batch)
                 break
             if progress.skip_idle_step():
                 continue

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError
-from anabranch.integrations.samplers import END_OF_DATA
+from anabranch.integrations.samplers import END_OF_DATA, count_rows
 from anabranch.integrations.spread.batches import BatchOrder
 from anabranch.integrations.spread.passes import Passes
 from anabranch.integrations.spread.plateau import SharedPlateau
@@ -69,6 +69,7 @@ class LoopProgress:
         self._calls_of_batches = 0
         self._has_advised_prepare = False
         self._idle_batches = 0
+        self._batch_size = 0
         self._batches = 0
         self._counted_steps = 0
         setup.events.before_step = self._begin_step
@@ -105,6 +106,11 @@ class LoopProgress:
     def has_ended(self) -> bool:
         """Whether the last round is over."""
         return self._runners[0].has_ended
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether this is a site that must take every step of its job."""
+        return self._runners[0].is_exact
 
     @property
     def order(self) -> tuple[int, int]:
@@ -240,6 +246,36 @@ class LoopProgress:
         """Note the `loader` of a site that adds its batches."""
         if self._advice:
             self._advice.note_loader(loader)
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+        self._batch_size = self._batch_size or (size if isinstance(size, int) else 0)
+
+    def count_tokens(self, tokens: float) -> None:
+        """Let the site's next step count by the `tokens` of all its processes."""
+        if not 0 <= tokens < math.inf:
+            raise UsageError(f"tokens must be finite and at least 0, got {tokens}.")
+        sites = self._setup.elastic_group
+        if sites and (self.split or sites.is_exact):
+            sites.steps.count_items(sites.membership.processes.sum(tokens)[0], is_total=True)
+        elif sites or self._setup.comm.size > 1:
+            notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")
+
+    def _count_examples(self, batch: object) -> None:
+        """Let an exact step count by the examples of `batch` too, if the loop has not named their number."""
+        sites = self._setup.elastic_group
+        is_known = self._batch_size and threading.current_thread() is self._thread
+        if sites and sites.is_exact and is_known and not (self.split or sites.steps.batch):
+            examples = min(count_rows(batch) or self._batch_size, self._batch_size)
+            sites.steps.count_items(sites.membership.processes.sum(examples)[0])
+
+    def pass_step(self, batch: Any) -> Iterator[Any]:
+        """Let a step pass to which the site adds nothing. If the loop must take it, yield `batch` until it has."""
+        steps = self.steps
+        stepper = self._runners[0].stepper
+        if self.skip_step() or not (stepper and self.is_exact):
+            return
+        stepper.is_spare = True
+        while self.steps == steps:
+            yield from self.hand_out(batch)
 
     def skip_idle_step(self) -> bool:
         """Skip the next step if the site has no part of its batch, as before its first round. Return whether it did."""
@@ -248,6 +284,8 @@ class LoopProgress:
 
     def skip_step(self) -> bool:
         """Let a site's next step pass without training, and return whether that was possible."""
+        if self.is_exact:
+            return False
         if self.has_ended or not self._setup.elastic_group or threading.current_thread() is not self._thread:
             return False
         with self._setup.guard():
@@ -282,6 +320,7 @@ class LoopProgress:
 
     def _yield_batch(self, batch: Any, *, may_alternate: bool) -> Iterator[Any]:
         steps = self.steps
+        self._count_examples(batch)
         self.follow_schedules()
         self._setup.open_step.sees_batches = threading.current_thread() is self._thread
         try:

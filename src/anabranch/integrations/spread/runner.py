@@ -76,6 +76,7 @@ class Runner:
         built_in: Whether the strategy is one of Anabranch's own.
         edits: The detector of weights that the user's code loads.
         synchronized: The switch between this rank's weights and the synchronized ones.
+        stepper: What takes the exact steps of a site.
         has_ended: Whether the strategy's last round is over. Further steps then change nothing.
         idle_steps: The steps of the loop in which only the optimizers of other runners have stepped.
     """
@@ -117,8 +118,12 @@ class Runner:
         self._early, self._strategy = take_over_overlap(setup, self.flat, comm, strategy)
         self._status = StatusExchange(setup, number, self.flat, self._replicas, self._loop, self._early)
 
-        if setup.elastic_group:
-            setup.elastic_group.state.flat = self.flat
+        self.stepper = None
+        if sites := setup.elastic_group:
+            from anabranch.integrations.spread.exact import LoopStepper  # It loads the package `sites`.
+
+            sites.state.flat = self.flat
+            self.stepper = LoopStepper(sites, self._loop, setup.module, self.flat, self._optimizers)
 
         self.idle_steps = 0
         self.has_ended = False
@@ -145,6 +150,8 @@ class Runner:
                 stack.enter_context(self._loop.gradients.capturing())
             if self._early:
                 stack.enter_context(self._early.hooked())
+            if self.stepper:
+                stack.enter_context(self.stepper.hooked())
             yield
 
     # The calls of `Spread`.
@@ -158,6 +165,11 @@ class Runner:
     def is_in_step(self) -> bool:
         """Whether a step has begun, and has not ended."""
         return self._loop.updating
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether this is a site whose next step is a round of gradients."""
+        return bool(self._setup.elastic_group and self._setup.elastic_group.is_exact)
 
     def end_steps(self, count: int) -> None:
         """End that many steps of a site, in which some of its optimizers were idle. Collective."""
@@ -231,7 +243,8 @@ class Runner:
 
         `scaler` is the user's `GradScaler`, or None.
         """
-        if not self._capabilities.averages_gradients or self._loop.updating or self._scaler_prepared or self.has_ended:
+        averages = self._capabilities.averages_gradients or self.is_exact
+        if not averages or self._loop.updating or self._scaler_prepared or self.has_ended:
             return
         if scaler is not None and scaler.is_enabled():
             optimizer = self._optimizers[0]
@@ -322,9 +335,14 @@ class Runner:
                 should_stop=lambda: events.should_stop(),
             )
             sites.attach(task, get_roles(task), [p.shape for p in self.flat.parameters], hooks)
+            sites.stepper = self.stepper
+        if self.stepper:
+            self.stepper.task = task
         self._resume = make_resumable(run)
         self._switch()
         self.flat.push()
+        if self.stepper:
+            self.stepper.note_start()
 
     def _drop_greenlet(self) -> None:
         """End the strategy if an error in the user's loop has left it paused.
@@ -363,11 +381,18 @@ class Runner:
             if self._early:
                 self._early.scaler = step.scaler
             overflow = step.unscale()
+            is_exact = self.is_exact
+            if self.stepper and is_exact:  # One round has the gradients of all optimizers.
+                self.stepper.scaler = step.scaler
+                for optimizer in () if self._loop.updating else self._optimizers:
+                    overflow |= ScalerStep(step.scaler, optimizer, fused=is_fused(optimizer)).unscale()
             if not (self._setup.elastic_group and self._setup.open_step.has_begun):
                 self._begin_step(overflow=overflow)
                 overflow = self._loop.overflow
-            if overflow:
-                report_overflow(step.scaler, step.optimizer)
+            elif is_exact:
+                overflow = self._loop.overflow
+            if overflow or is_exact:
+                report_overflow(step.scaler, step.optimizer, overflow=overflow)
             self._prepared = step.fused or not overflow
             if not self._prepared:  # the scaler will not call the optimizer, but the round must count this step
                 self._count_step(step.optimizer)
@@ -443,6 +468,8 @@ class Runner:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         check_parameters(self._setup.module, self._optimizers, self._known_ids, has_loaded=self.edits.announced)
         self._setup.events.before_step()
+        if self.stepper:
+            self.stepper.adopt_received()
         self._step_kind = self._plan_step()
         self._pull_for_step()
         self._inspect(self.edits)
@@ -452,13 +479,20 @@ class Runner:
         self._loop.overflow = overflow
         self._lockstep = False
         self._status.reset()
-        self._resume()
+        self._switch()
+        while self.stepper and not self._loop.updating:
+            # The site has received a newer state in its round. The optimizer is about to step, so it takes the next.
+            self.stepper.adopt_received()
+            self.stepper.is_spare = True
+            self._switch()
         if self._needs_weights:
             self.flat.push()
 
     def _plan_step(self) -> StepKind:
         """Predict whether the strategy will send or receive the model's weights in the next optimizer step."""
         exchange = self._capabilities.exchange
+        if self.is_exact:
+            return StepKind.EXCHANGE
         if not self.built_in or exchange.weight_steps is None:
             return StepKind.UNKNOWN
         step = self.task.steps + 1

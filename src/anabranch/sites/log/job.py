@@ -129,6 +129,11 @@ class Commit(NamedTuple):
     has_followers: bool = False
     splits: bool | None = None
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether the round has averaged the gradients of one step."""
+        return any(arrival.is_gradient for arrival in self.arrivals.values())
+
 
 class Transfer(NamedTuple):
     """The transfer with that `name` from the member `sender` to a newcomer, which begins with `size` bytes per process.
@@ -306,8 +311,8 @@ class Job:
 
     def get_norm(self, arrival: Arrival) -> float:
         """Return the size of the recent updates of the weights that `arrival` changes, or 0 if there were none."""
-        is_new_task = self.last and any(each.task != arrival.task for each in self.last.arrivals.values())
-        return 0.0 if is_new_task else self.norm
+        kinds = {(each.task, each.is_gradient) for each in self.last.arrivals.values()} if self.last else set()
+        return self.norm if kinds <= {(arrival.task, arrival.is_gradient)} else 0.0
 
     def get_setback(self, site: str) -> Setback:
         """Return how often and why sites with the name of `site` have been removed since one completed a round."""

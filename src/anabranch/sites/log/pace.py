@@ -66,7 +66,10 @@ def read_efforts(membership: Sequence[Mapping[str, Any]]) -> dict[str, Effort]:
     efforts = dict[str, Effort]()
     for entry in membership:
         work = {name: entry["work"][name] for name in entry["contributors"]} if "work" in entry else {}
-        arrivals = {name: Arrival(0, 0, 1, share=x[0], batch=x[1], step_seconds=x[2]) for name, x in work.items()}
+        count = entry.get("rounds", 1)
+        arrivals = {
+            name: Arrival(0, 0, 1, share=count * x[0], batch=x[1], step_seconds=x[2]) for name, x in work.items()
+        }
         efforts = add_round(efforts, arrivals)
     return efforts
 

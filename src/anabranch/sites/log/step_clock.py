@@ -117,6 +117,11 @@ class StepClock:
         self._first = min(self._marks.values(), default=self._first)
         self._marks = {}
 
+    def forget_rounds(self, steps: int) -> None:
+        """Count the work of all later rounds from now, when the site has taken that many `steps`."""
+        self._first = (steps, self._skipped, self.items)
+        self._marks = {}
+
     def count_items(self, fragment: object) -> float:
         """Return the `items` since the last round of `fragment`."""
         return self.items - self._marks.get(fragment, self._first)[2]

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 FINISHED = "its training has ended"
 """The reason for which a site leaves whose loop is shorter than the others'."""
 
+DIFFERENT_WEIGHTS = "its common weights differ"
+
 _EQUAL = 1e-5  # GPUs compute the same update with other rounding errors each time.
 _TOO_LARGE = 10.0  # times the norm of both the other sites' updates and the earlier ones
 _TOO_LARGE_AT_FIRST = 100.0  # times the norm of the other sites' updates, while no earlier ones are known
@@ -43,6 +45,8 @@ class Arrival(NamedTuple):
 
     A user's own loop has the learning rate `inner_rate`, and has begun with `initial_rate`. Otherwise both are 0.
     With split batches, its losses in the round are means over that many `items`, such as tokens. Otherwise that is 0.
+
+    In an exact step, the update `is_gradient`, and `share` is the step's examples over `batch`.
     """
 
     step: int
@@ -65,6 +69,7 @@ class Arrival(NamedTuple):
     inner_rate: float = 0.0
     initial_rate: float = 0.0
     items: float = 0.0
+    is_gradient: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -99,6 +104,8 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
     examples = [arrival.share * (arrival.batch if has_batches else 1) for arrival in arrivals]
     if all(arrival.items > 0 or not arrival.share for arrival in arrivals):
         examples = [arrival.items if arrival.share else 0 for arrival in arrivals]
+    if all(arrival.is_gradient for arrival in arrivals):
+        return _weigh_gradients(arrivals, examples, earlier_norm)
     most = max(examples, default=0)
     weights = []
     for index, arrival in enumerate(arrivals):
@@ -112,6 +119,16 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
             limit = _TOO_LARGE_AT_FIRST * max(typical, floor)
         weights.append(0.0 if arrival.norm > limit else arrival.weight * (examples[index] / most if most else 1))
     return weights
+
+
+def _weigh_gradients(arrivals: Sequence[Arrival], examples: Sequence[float], earlier_norm: float) -> list[float]:
+    """Return each site's `examples` as its weight, which it thus knows before it hears from the others.
+
+    A spike belongs to the recipe's step, so only a gradient that is out of all proportion is left out.
+    """
+    typical = statistics.median_low([each.norm for each in arrivals if _is_reference(each)] or [0])
+    limit = _TOO_LARGE_FOR_ALL * max(1, typical, earlier_norm) if earlier_norm else math.inf
+    return [0.0 if x.norm > limit else x.weight * count for x, count in zip(arrivals, examples, strict=True)]
 
 
 def _is_reference(arrival: Arrival) -> bool:
@@ -135,13 +152,15 @@ def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
     Of several versions of the weights, that of the most sites is right. A tie goes to sites that have not seen their
     weights change, and then to the smaller checksums, since a fault is more likely to enlarge a weight.
     """
-    leading = max(headers, key=lambda header: (header.arrival.step, -header.arrival.phase))
+    leading = max(headers, key=lambda header: (header.arrival.step, -header.arrival.phase, -header.arrival.is_gradient))
     reasons = {}
     for index, header in enumerate(headers):
         if header.arrival.phase > leading.arrival.phase:
             reasons[index] = FINISHED
         elif (header.arrival[:2], header.length) != (leading.arrival[:2], leading.length):
             reasons[index] = "it is at another step"
+        elif header.arrival.is_gradient != leading.arrival.is_gradient:
+            reasons[index] = "the job has changed to local steps"
     punctual = {index: header for index, header in enumerate(headers) if index not in reasons}
     if all(header.sample == leading.sample for header in punctual.values()):
         return reasons
@@ -154,7 +173,7 @@ def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
     right = max(punctual.values(), key=rate)
     for index, header in punctual.items():
         if header is not right and not _are_close(header.sample, right.sample):
-            reasons[index] = "its common weights differ"
+            reasons[index] = DIFFERENT_WEIGHTS
     return reasons
 
 

@@ -198,7 +198,10 @@ class JobMonitor:
 def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[str, Scalar]:
     try:
         options = JobDefinition.parse(definition or "").options
-        options = {**options, **parse_choice(choice)}
+        chosen = parse_choice(choice)
+        if chosen.get("every") == 0:  # no local steps
+            chosen = {"strategy": "allreduce", "compress": chosen.get("compress", "none")}
+        options = {**options, **chosen}
     except UsageError:
         return {}
     shown = {name: value for name, value in options.items() if name not in (EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES)}

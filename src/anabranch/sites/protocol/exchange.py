@@ -3,6 +3,7 @@
 An update is multiplied by its site's weight, which follows from all headers. Waiting for those would cost half a round
 trip. So a site whose weight has been steady assumes the same again, and sends its update right behind its header. If
 any assumption turns out to be wrong, all sites exchange once more. No result is used before the headers are checked.
+The weight of a gradient is the site's own count of examples or tokens, so it need not be steady.
 """
 
 from collections.abc import Callable, Sequence
@@ -136,6 +137,9 @@ class Exchanger:
         ends a process that gets a longer message than it expects.
         """
         trains_on = job.attempt == self._next_attempt and arrival.phase == REGULAR
+        if trains_on and arrival.is_gradient and job.last:
+            expected = job.last.arrivals | {self._site: arrival}
+            return weigh_updates(list(expected.values()), 0.0)[list(expected).index(self._site)]
         is_steady = len(set(self._weights)) == 1 and arrival.share == 1 and arrival.weight > 0
         return self._weights[0] if trains_on and is_steady and arrival.items == self._items else 0.0
 

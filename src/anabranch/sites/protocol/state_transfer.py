@@ -31,6 +31,7 @@ from anabranch.sites.system import Workers
 from anabranch.sites.transport.base import BasePeers
 
 _LEAST_HOLD_SECONDS = 5.0
+_HELD_STEPS = 3
 _FAILED = "its transfer failed"
 
 
@@ -54,6 +55,7 @@ class StateTransfer:
         max_bytes: Size of the largest training state that this process accepts from another site.
         own_tensors: The tensors of this process's own state, by name.
         is_late: Whether this process has seen the members train on while it was receiving their state.
+        replays_slowly: Whether it must run a step of its own for each round that it follows.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class StateTransfer:
         self.max_bytes = 0
         self.own_tensors: Mapping[str, Tensor] = {}
         self.is_late = False
+        self.replays_slowly = False
         self._settings = settings
         self._site = settings.site
         self._peers = peers
@@ -136,7 +139,8 @@ class StateTransfer:
             return True
         # With short rounds, a newcomer would always be one behind. Its estimate may be wrong, so the wait is limited.
         is_near = any(estimate_seconds(self._client, job, site) <= NEAR_SECONDS for site in job.transfers)
-        return is_near and waited < max(self._client.timeout, _LEAST_HOLD_SECONDS)
+        steps = [_HELD_STEPS * each.step_seconds for each in job.arrivals.values() if each.is_gradient]
+        return is_near and waited < max(self._client.timeout, _LEAST_HOLD_SECONDS, *steps)
 
     def _get_open_sender(self) -> StateSender | None:
         sender = self._sender
@@ -198,14 +202,14 @@ class StateTransfer:
                 break
             if reception.has_result:
                 self.is_late = True
-                receiver.report(job)
+                receiver.report(job, needs_wait=self.replays_slowly)
                 replay = cast(Replay, reception.future.result())
                 break
             is_able = True
             if job.position == self._admission.position:
                 reception.restart()  # Nothing is sent until the next round is committed.
                 is_able = self._try_to_enter(job, receiver)
-            receiver.report(job, is_able=is_able)
+            receiver.report(job, is_able=is_able, needs_wait=self.replays_slowly)
             self._supervise_reception(job, reception)
         self._admission.withdraw()
         return replay

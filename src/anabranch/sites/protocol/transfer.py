@@ -294,8 +294,11 @@ class StateReceiver:
         self._round = position.round
         self.future = self._workers.start(self._receive_mean)
 
-    def report(self, job: Job, *, is_able: bool = True) -> None:
-        """Tell the members when this site expects to catch up with `job`, which is never unless it `is_able`."""
+    def report(self, job: Job, *, is_able: bool = True, needs_wait: bool = False) -> None:
+        """Tell the members when this site expects to catch up with `job`, which is never unless it `is_able`.
+
+        One that `needs_wait` might never gain on them, so it says that it is near.
+        """
         if self._began is None:
             return
         if self._has_state:
@@ -306,6 +309,8 @@ class StateReceiver:
             remaining = total * (1 - self._received / max(1, self._expected))
             remaining += self._expected / _LOADED_BYTES_PER_SECOND
         per_round = total / 2 if self._round_seconds is None else self._round_seconds
+        if needs_wait:
+            per_round = 0.0
         behind = remaining + max(0, job.position.round - self._round) * per_round if is_able else 1e9
         self._client.update_status(transfer=self.mesh.name, behind=round(behind, 3), received=self._received)
 

@@ -16,6 +16,7 @@ class BatchShare:
     Attributes:
         positions: The site's positions in a batch of the full size. Until it has entered the job, those are all.
         place: The number of sites with earlier positions, and of all that have any.
+        is_spare: Whether the present batch is too short to have a part for the site, which thus repeats another's.
     """
 
     def __init__(self, batch: int, microbatch: int, least: int = 1) -> None:
@@ -24,6 +25,7 @@ class BatchShare:
         self.least = least
         self.positions = range(batch)
         self.place = (0, 1)
+        self.is_spare = False
 
     @property
     def fraction(self) -> float:

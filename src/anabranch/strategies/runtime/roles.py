@@ -65,8 +65,8 @@ class TensorRoles:
         return [name for name, role in self._roles.items() if role in roles]
 
     def list_global_weights(self, tensors: Mapping[str, Tensor]) -> list[Tensor]:
-        """Return the fragments of the global weights among the `tensors` of a state."""
-        return [tensors[name] for name in self.list_names("global weights")]
+        """Return the fragments of the global weights among the `tensors` of a state. Exact steps have only one."""
+        return [tensors[name] for name in self.list_names("global weights") or self.list_names("local weights")]
 
     def join_global_weights(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the global weights [P] among the `tensors` of a state."""

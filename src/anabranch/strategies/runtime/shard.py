@@ -254,6 +254,7 @@ class Shard:
         while done < len(indices):
             positions, first = share.positions, done
             for batch in self.read_batches(source, [share.select(index) for index in indices[done : done + _AHEAD]]):
+                share.is_spare = not share.locate(len(indices[done]))
                 yield batch
                 done += 1
                 if share.positions != positions:

@@ -12,6 +12,7 @@ One worker with η = 1 and μ = 0 thus follows plain training at any delay. At t
 
 Lines 3 and 4 run as soon as the mean is needed for a checkpoint or a newcomer, and line 5 always at its step. The state
 is laid out like the whole model, whatever the fragments are, so all settings can change between two rounds.
+The sites of `auto` may begin with exact steps (`exact.py`), after each of which c is w.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,7 @@ from anabranch.comm.compression import NONE, BucketedMean, make_codec
 from anabranch.comm.compression.codec import prepare_codec
 from anabranch.comm.compression.pair_mean import make_prompt_mean
 from anabranch.errors import flag
-from anabranch.optim import Rule
+from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.runtime.evaluation_weights import overwriting
 from anabranch.strategies.runtime.roles import UPDATE_HALF_APPLIED, UPDATE_IN_FLIGHT, name_fragment
 from anabranch.strategies.runtime.task import Task
@@ -36,7 +37,7 @@ from anabranch.strategies.sync.fragments import Fragments, locate_blocks
 from anabranch.strategies.sync.outer import copy_weights, iter_on_device, subtract
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import compute_example_weight
-from anabranch.types import Step
+from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
@@ -52,6 +53,9 @@ class Chooser:
 
     def __init__(self, choice: Choice) -> None:
         self.choice = choice
+
+    def begin(self, optimizer: FlatOptimizer) -> None:
+        """Take note of the inner `optimizer`, before the first step."""
 
     def end_round(self) -> None:
         """Take note of the round that has just ended."""
@@ -81,6 +85,7 @@ def train_with_carry(task: Task, comm: Communicator, options: CarryOptions, choo
     comm.broadcast(w, root=0)
     task.keep("weights", w)
     optimizer = task.optimizer(options.rule, w)
+    chooser.begin(optimizer)
     merge = _Merge(task, comm, options, chooser)
 
     def settle() -> None:
@@ -93,7 +98,7 @@ def train_with_carry(task: Task, comm: Communicator, options: CarryOptions, choo
 
     task.before_saving(settle)
     task.evaluate_with(final_weights)
-    rounds = Rounds(task, optimizer, 1, merge.after_step)
+    rounds = Rounds(task, optimizer, 1, merge.after_step, step_exactly=merge.step_exactly)
     for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
         if not task.sites:  # Those evaluate the common weights, for which nobody need wait.
@@ -135,7 +140,8 @@ class _Merge:
         if task.sites:
             task.sites.add_fragment(w)
             task.sites.membership.max_log = _MAX_LOG
-        if self._has_peers and (codec := make_codec(chooser.choice.compress)):
+        # Compiling a codec in a round would pass for a slow link.
+        if self._has_peers and (codec := make_codec("fp4" if chooser.choice.is_exact else chooser.choice.compress)):
             prepare_codec(codec, self._residual)
         if int(self._status) == UPDATE_IN_FLIGHT:
             self._start_mean()
@@ -166,6 +172,17 @@ class _Merge:
     def _part(self) -> slice:
         """The place of the last round's fragment in this rank's weights."""
         return self._divide(self._turn.fragments)[self._turn.number]
+
+    def step_exactly(self, batch: Batch) -> Step | None:
+        """Take a step with the mean gradient of the sites."""
+        from anabranch.strategies.sync.exact import take_exact_step  # It loads the package `sites`.
+
+        assert self._task.sites is not None
+        choice = self._chooser.choice
+        step = take_exact_step(self._task.sites, choice.compress, self._residual, batch)
+        self._common.copy_(self._w)
+        self._chooser.end_round()
+        return step
 
     def after_step(self) -> None:
         """Receive the fragment that is due, and then send the next if it has its turn."""
@@ -267,6 +284,9 @@ class _Merge:
 
     def end(self) -> None:
         """Give all workers the mean of their weights."""
+        if self._chooser.choice.is_exact:
+            self._common.copy_(self._w)
+            return
         self._receive()
         self._send(_Turn(0, 1, self._task.steps))
         self._common -= self._finish_mean()

@@ -14,6 +14,9 @@ If the sites split each batch, their steps are up to M times as short, and they 
 same loss. That x has constants of its own, fitted to runs of about 300 steps on two, four and eight sites with Muon and
 AdamW. Two sites waste little up to a period of four steps, and more sites only up to a shorter one.
 
+Such sites can instead average their gradients in every step. That wastes nothing, or little with four bits per value,
+but nothing hides the round. They begin that way, since only then do they all have one state of the optimizer.
+
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
 that horizon grows with both the number of rounds and the period, up to the published one. The rate meanwhile falls from
@@ -29,7 +32,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.comm.compression import make_codec
+from anabranch.comm.compression import NONE, make_codec
 from anabranch.optim.settings import ADAMS
 
 PUBLISHED_MOMENTUM = 0.9
@@ -49,6 +52,11 @@ _MAX_RATES = {"muon": 1.7, "sgd": 1.3}
 
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
+_EXACT_CODECS = (NONE, "fp4")
+_EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two to eight sites
+_TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
+_TRIAL_SHARE = 0.05  # of the run, which those may cost
+_NEGLIGIBLE_SECONDS = 0.02
 _MIN_ROUNDS = 4
 _FITTED_STEPS = 240
 _FADING_STEPS = 8  # in which training makes up for the error of one merge
@@ -77,7 +85,10 @@ _MAX_PROBE_FRAGMENTS = 256
 
 
 class Choice(NamedTuple):
-    """The settings of `streaming-diloco` with `carry`, under the names of their options."""
+    """The settings of `streaming-diloco` with `carry`, under the names of their options.
+
+    A period of 0 stands for `allreduce`, which takes no local steps.
+    """
 
     every: int
     fragments: int
@@ -87,8 +98,20 @@ class Choice(NamedTuple):
     outer_momentum: float = 0.0
 
     @property
+    def is_exact(self) -> bool:
+        """Whether the sites average their gradients in every step."""
+        return not self.every
+
+    @property
+    def round_steps(self) -> float:
+        """The mean number of steps from one round to the next."""
+        return max(1, self.every) / self.fragments
+
+    @property
     def flags(self) -> str:
         """The strategy with these settings, as it is written after `--strategy`."""
+        if self.is_exact:
+            return f"allreduce --compress {self.compress}"
         words = [f"--{name.replace('_', '-')} {value}".removesuffix(".0") for name, value in self._asdict().items()]
         return " ".join(["streaming-diloco", "--carry", *words])
 
@@ -109,6 +132,8 @@ class Conditions(NamedTuple):
         all_processes: Number of processes of all sites, each of which the coordinator serves in every round.
         is_split: Whether the sites divide one batch. A factor on the inner rate then replaces the outer settings.
         work_scale: The measured processor time of a round, over the one that is assumed for a typical machine.
+        may_be_exact: Whether the sites have the same weights and optimizer state, as exact steps need.
+        must_be_exact: Whether the optimizer cannot take local steps.
     """
 
     weights: int
@@ -123,6 +148,8 @@ class Conditions(NamedTuple):
     all_processes: int = 0
     is_split: bool = False
     work_scale: float = 1.0
+    may_be_exact: bool = False
+    must_be_exact: bool = False
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -137,8 +164,29 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
     given = given or {}
     shared = conditions._replace(sites=max(2, conditions.sites))
     best = max(_iter_candidates(shared, given), key=lambda choice: predict_speed_up(shared, choice))
+    if best.is_exact:
+        return best
     sites = 1 if conditions.is_split else conditions.sites
     return with_outer_settings(best, sites, conditions.steps, conditions.optimizer, given)
+
+
+def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
+    """Return the settings for exact steps that the `conditions` and the `given` values allow, the most exact first."""
+    choices = [Choice(0, 1, 0, name) for name in ([given["compress"]] if "compress" in given else _EXACT_CODECS)]
+    if conditions.must_be_exact:
+        return choices
+    is_allowed = conditions.may_be_exact and conditions.is_split and given.keys() <= {"compress"}
+    return [each for each in choices if is_allowed and _count_bytes_per_value(each.compress) >= 0.5]
+
+
+def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
+    """Return the exact steps with which to measure a link, or None if by a `guess` of it they would cost too much."""
+    if not (choices := list_exact(guess, given)):
+        return None
+    is_small = count_round_bytes(guess.weights, 2, choices[0]) < _NEGLIGIBLE_SECONDS * guess.bytes_per_second
+    choice = choices[0] if is_small else choices[-1]
+    budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
+    return choice if guess.must_be_exact or is_small or _TRIAL_ROUNDS * predict_wait(guess, choice) < budget else None
 
 
 def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:
@@ -157,6 +205,9 @@ def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:
 
 
 def _iter_candidates(conditions: Conditions, given: Mapping[str, Any]) -> Iterator[Choice]:
+    yield from list_exact(conditions, given)
+    if conditions.must_be_exact:
+        return
     shortest = given.get("fragments", 1) * max(1, given.get("delay", 1))
     longest = max(shortest, (conditions.steps or _ASSUMED_STEPS) // _MIN_ROUNDS)
     ranges: dict[str, Any] = {
@@ -209,6 +260,8 @@ def predict_work(conditions: Conditions, choice: Choice) -> float:
 def predict_step_seconds(conditions: Conditions, choice: Choice) -> float:
     """Return the mean time of a step, with its share of the rounds and of the last one, which sends all weights."""
     work = predict_work(conditions, choice)
+    if choice.is_exact:
+        return conditions.step_seconds + work + predict_wait(conditions, choice) / _MARGIN
     rounds = (work + predict_wait(conditions, choice)) * choice.fragments / choice.every
     last = predict_wait(conditions, Choice(1, 1, 0, choice.compress))
     return conditions.step_seconds + rounds + last / (conditions.steps or _ASSUMED_STEPS)
@@ -221,6 +274,8 @@ def _compute_shortness(conditions: Conditions) -> float:
 
 def predict_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
+    if choice.is_exact:
+        return 0.0 if choice.compress == NONE else _EXACT_CODEC_LOSS / max(1, conditions.sites - 1)
     period = choice.every
     waste = _predict_delay_waste(conditions, choice)
     is_coarse = _count_bytes_per_value(choice.compress) < 0.5

@@ -21,6 +21,7 @@ from anabranch.comm.compression import Codec
 from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import DivergedError
 from anabranch.models import extra_state
+from anabranch.optim.stored import PER_WEIGHT
 from anabranch.sites import (
     CLOSING,
     ENDING,
@@ -45,6 +46,7 @@ from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.strategies.sync.closing import Closing
+from anabranch.strategies.sync.exact import Contribution, Stepper
 from anabranch.strategies.sync.interruption import Interruption
 from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
@@ -53,9 +55,11 @@ from anabranch.strategies.sync.round_work import RoundWork
 from anabranch.strategies.sync.site_mean import SiteMean
 from anabranch.strategies.sync.site_state import SiteState
 from anabranch.strategies.sync.site_statistics import SiteStatistics
+from anabranch.strategies.sync.step_notes import NotesExchange, StepNotes
 
 _MODULE = "module state."
 _LOOP = "loop state"
+_OPTIMIZER = "shared optimizer."
 _MAX_LEFT_OUT = 3
 _MAX_TOTAL = 1e100
 _MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
@@ -108,6 +112,10 @@ class ElasticGroup:
         describe_loop: Function that returns what a newcomer must know of a user's loop, as plain values.
         received_loop: Such a description from another site, until the loop has taken it.
         read_rates: Function that returns the present and the initial learning rate of such a loop.
+        has_gradients: Whether the job is one task that descends a gradient, unlike a DBN.
+        stepper: What takes the exact steps. Set it after `attach`.
+        received_optimizer: The state of another site's optimizer, until the stepper has taken it.
+        before_export: Function that is called before the state is copied for a newcomer.
     """
 
     def __init__(
@@ -132,6 +140,8 @@ class ElasticGroup:
         self.describe_loop: Callable[[], Mapping[str, Any]] = dict
         self.received_loop: Mapping[str, Any] = {}
         self.read_rates: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0)
+        self.has_gradients = True
+        self.received_optimizer: Mapping[str, Tensor] | None = None
         self.state = state
         self._module = state.module
         self._trains_in_training_mode = False
@@ -163,6 +173,10 @@ class ElasticGroup:
         `base` is the trained model from which the state began: its hash, or its flat weights. Default: as before.
         """
         self._task = task
+        self.stepper: Stepper | None = None
+        self.before_export: Callable[[], None] = lambda: None
+        self._exact: tuple[Contribution, NotesExchange] | None = None  # of the round in flight
+        self._parameters = len(shapes)
         self._in_flight: Future[Any] | None = None
         self._is_ending = False
         self._first_step = task.steps
@@ -203,6 +217,16 @@ class ElasticGroup:
             base,
             ChainMap(task.registered, dict(self.place.context)),
         )
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the sites now average their gradients in every step."""
+        return self.steps.is_exact
+
+    def set_exact(self, *, is_exact: bool) -> None:
+        """Let the following steps be exact or local."""
+        self.steps.is_exact = is_exact
+        self.membership.protocol.transfer.replays_slowly = is_exact and not self.steps.skips_idle
 
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
@@ -318,6 +342,18 @@ class ElasticGroup:
         weight = self.examples if weight_by_examples else 1
         return SiteMean(self, like, span, codec, weight, is_prompt=True, residual=residual)
 
+    def average_gradient(self, own: Contribution, codec: Codec | None, residual: Tensor) -> tuple[bool, StepNotes]:
+        """Run the round of an exact step. Return whether the site's `own` gradient is now a mean, and all notes."""
+        notes = NotesExchange(own.notes, self._parameters, self._holders_of_buffers)
+        self._exact = (own, notes)
+        try:
+            with self._work.counting():
+                SiteMean(self, own.gradient, self._spans[0], codec, 1, is_prompt=True, residual=residual)(own.gradient)
+        finally:
+            self._exact = None
+        last = self.membership.last
+        return bool(last and any(last.weights.values())) and not notes.result.overflow, notes.result
+
     def start_round(
         self,
         x: Tensor,
@@ -332,7 +368,8 @@ class ElasticGroup:
         `stage` is called just before the round's thread starts. The other functions are those of a `Proposal`.
         """
         processes = self.membership.processes
-        steps = self.interruption.begin_round(x)
+        # A checkpoint needs nothing of an exact step's round, since it has the state before that step.
+        steps = self._task.steps + 1 if self._exact else self.interruption.begin_round(x)
         self._finish_queued_work()
         sample, mean_square = self._sample_common()
         position, expected = self._expected_sample
@@ -345,8 +382,12 @@ class ElasticGroup:
         elif self._layout is None:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        work = self.steps.end_round(span, steps)
-        inner_rate, initial_rate = self.read_rates()
+        if self._exact:
+            own = self._exact[0]
+            work = self.steps.describe_step(self._task.steps, own.examples, is_counted=own.is_counted)
+        else:
+            work = self.steps.end_round(span, steps)
+        inner_rate, initial_rate = (0.0, 0.0) if self._exact else self.read_rates()
         arrival = Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.place.is_last else REGULAR,
@@ -365,8 +406,11 @@ class ElasticGroup:
             inner_rate=inner_rate,
             initial_rate=initial_rate,
             items=work.items,
+            is_gradient=float(self.is_exact),
         )
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
+        if self._exact:
+            proposal = self._exact[1].add_to(proposal)
         if span.start == 0:  # once in a period
             proposal = self.statistics.add_to(proposal, self._holders_of_buffers)
         stage()
@@ -375,41 +419,49 @@ class ElasticGroup:
         return pending
 
     def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Return the result of a round, and the mean weight of its members."""
+        """Return the result of a round, and the mean weight of its members, which is 0 if a step is skipped."""
         self._in_flight = None
         if not (pending.replay or pending.future.done()):
             self._finish_queued_work()
         result, weight = self.membership.finish_round(pending)
         self.interruption.end_round()
         self._left_out = self._left_out + 1 if self.membership.is_left_out else 0
-        if not weight:
+        last = self.membership.last
+        result = self.statistics.take_from(result)
+        is_skipped = False
+        if self._exact and last:
+            notes = self._exact[1]
+            result = notes.take_from(result)
+            is_skipped = notes.result.overflow or not any(each.share for each in last.arrivals.values())
+        if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
         if self._left_out > _MAX_LEFT_OUT:
             raise _make_divergence_error(f"The last {self._left_out} updates of this site were", self._task.steps)
-        if last := self.membership.last:  # A loop of the user's has not advanced its schedule in skipped steps.
+        if last:  # A loop of the user's has not advanced its schedule in skipped steps.
             self.learning_rate = max(last.arrivals.values(), key=lambda arrival: arrival.share).rate
         self._store_position()
         self._has_new_round = True
-        return self.statistics.take_from(result), weight
+        return result, 0.0 if is_skipped else weight
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note the `mean` update of the weights in `span`, whose round has just finished. Collective."""
         last = self.membership.last
         # One site agrees with itself, whatever the noise is.
-        if last and last.splits and sum(map(bool, last.weights.values())) > 1:
+        if last and last.splits and not last.is_exact and sum(map(bool, last.weights.values())) > 1:
             [square] = self._add_over_shards((norm := compute_norm(mean)) * norm)
             squares = sum(weight * last.arrivals[site].norm ** 2 for site, weight in last.weights.items() if weight)
             self._factor.add_round(squares / sum(last.weights.values()), square, len(span) / self._spans[-1].stop)
         # A checkpoint or a newcomer may end a round early at one site, which then waits for the merge.
         if self.interruption.is_synchronizing:
-            self._follow_commit()
+            self.follow_commit()
 
     def divide_again(self) -> None:
         """Take the site's part of a batch whose size has just become known. Collective."""
         self.steps.divide_again()
         self._update_rate_factor()
 
-    def _follow_commit(self) -> None:
+    def follow_commit(self) -> None:
+        """Take the part of each batch that follows from the round that has just been applied."""
         if self.membership.last or self.membership.has_left:
             self.steps.follow_commit(self.membership.last)
         self._update_rate_factor()
@@ -434,12 +486,15 @@ class ElasticGroup:
 
         Call it where a delayed round is merged, since all sites then also take their new parts of the batch.
         """
-        self._follow_commit()
+        self.follow_commit()
         if self.membership.is_left_out or self.membership.is_following:
             self._task.objective.weights.copy_(self.get_common_weights())
 
     def get_common_weights(self, _: object = None) -> Tensor:
         """Return a copy of the weights [P] that all sites have after the last round."""
+        if self.is_exact:  # They include what a loop has done since, as a schedule-free optimizer's `eval` does.
+            weights: Tensor = self._task.objective.weights
+            return weights.clone()
         return self._roles.join_global_weights(self._task.registered).to(self._task.objective.weights.device)
 
     def save(self, comm: Communicator) -> None:
@@ -486,7 +541,10 @@ class ElasticGroup:
     def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
         self.awaits_load = False
-        return self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
+        is_taken = self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
+        if is_taken:
+            self.received_optimizer = None
+        return is_taken
 
     @property
     def _holders_of_buffers(self) -> SiteProcesses:
@@ -510,6 +568,9 @@ class ElasticGroup:
         received = rejoined.tensors
         names = [name for name in received if name.startswith(_MODULE)]
         self.state.adopt({name.removeprefix(_MODULE): received.pop(name) for name in names})
+        names = [name for name in received if name.startswith(_OPTIMIZER)]
+        optimizer = {name.removeprefix(_OPTIMIZER): received.pop(name) for name in names}
+        self.received_optimizer = optimizer or None
         if _LOOP in received:
             self.received_loop = extra_state.decode(received.pop(_LOOP), torch.device("cpu"))
         state = self._task.state(settle=False)
@@ -526,6 +587,7 @@ class ElasticGroup:
         self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
 
     def _export(self) -> State:
+        self.before_export()
         state = self._task.state()
         replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
         if self.membership.settings.is_fixed:  # There are no global weights, so the local ones are sent in any scope.
@@ -535,6 +597,8 @@ class ElasticGroup:
         for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
             if not self.membership.processes.any(bool(replicated[name].any())):
                 del replicated[name]
+        if self.is_exact and self.stepper:
+            replicated |= {_OPTIMIZER + name: x for name, x in self.stepper.export_optimizer().items()}
         others = {_MODULE + name: x for name, x in self.state.export().items()}
         if loop := self.describe_loop():
             others[_LOOP] = extra_state.encode(_LOOP, loop)
@@ -548,7 +612,8 @@ class ElasticGroup:
         """Return the range of the flat weights for each of the `tensors` that has a value per weight."""
         if self._layout is None:
             return {}
-        spans = dict[str, range]()
+        whole = [name for name in tensors if name.startswith(_OPTIMIZER + PER_WEIGHT)]
+        spans = dict.fromkeys([*whole, *self._roles.list_names("local weights")], self._layout.whole)
         for role in ("global weights", "outer state", "pending update"):
             spans |= dict(zip(self._roles.list_names(role), self._spans, strict=False))
         for number, span in enumerate(self._spans):  # The outer optimizers follow the inner one, if the task has that.

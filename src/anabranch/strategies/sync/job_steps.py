@@ -45,13 +45,14 @@ class JobSteps:
         batch: The number of examples in each step of the present task, or 0 if that is not known.
         length: The step at which the job ends, or 0 if that is not known.
         share: The site's part of each batch of the present task, once it is known that the job splits its batches.
+        is_exact: Whether each step is a round of gradients, which no site can skip.
     """
 
     def __init__(self, membership: Membership, batch: int = 0, *, skips_idle: bool = True) -> None:
         self.batch = batch
         self.length = 0
         self._membership = membership
-        self._skips_idle = skips_idle
+        self.skips_idle = skips_idle
         self._divide: Callable[[BatchShare], dict[str, int]] = lambda _: {}
         self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
@@ -88,6 +89,8 @@ class JobSteps:
         self._offered_share = share
         self.share = share if self._splits else None
         self._offset = offset
+        self.is_exact = False
+        self._step_items: float | None = None
         self._due_step = 0
         self._polled_step = steps
         self._clock = StepClock(steps, lambda: membership.waited, is_queued=is_queued)
@@ -132,14 +135,22 @@ class JobSteps:
 
     def count(self, steps: int, *, is_skipped: bool = False) -> None:
         """Count the step with which the task has reached `steps`, and show it to the other sites. Collective."""
+        if self._step_items is not None:
+            self._clock.items += max(self._step_items, _LEAST_ITEMS)
         seconds = self._clock.count_step(is_skipped=is_skipped, fraction=self.share.fraction if self.share else 1)
         self._membership.report_step(self.to_job_step(steps), seconds)
+        self._step_items = None
+        if self.is_exact:
+            self._clock.forget_rounds(steps)
         if not is_skipped:
             self.poll(steps)
 
-    def count_items(self, items: float) -> None:
-        """Note that the loss of the present step is a mean over that many `items`, such as tokens."""
-        self._clock.items += max(items, _LEAST_ITEMS)
+    def count_items(self, items: float, *, is_total: bool = False) -> None:
+        """Note that the loss of the present step is a mean over that many more `items`, such as tokens.
+
+        A count that `is_total` replaces the earlier ones of this step.
+        """
+        self._step_items = items if is_total else items + (self._step_items or 0)
 
     def poll(self, steps: int) -> None:
         """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
@@ -152,7 +163,16 @@ class JobSteps:
 
         A site also skips while it has no part of the batch, which is so until its first round.
         """
-        return steps < self._due_step or (self._skips_idle and self.is_idle)
+        return not self.is_exact and (self.is_late(steps) or (self.skips_idle and self.is_idle))
+
+    def is_late(self, steps: int) -> bool:
+        """Return whether the other sites are past the step that follows `steps` steps."""
+        return steps < self._due_step
+
+    @property
+    def has_examples(self) -> bool:
+        """Whether the site is a member with examples of its own in the present step."""
+        return not (self._membership.is_following or self.is_idle or (self.share and self.share.is_spare))
 
     @property
     def is_idle(self) -> bool:
@@ -177,6 +197,15 @@ class JobSteps:
         seconds, timed_steps = self._clock.time_size(count)
         share = round(share / self.share.fraction, 6)
         return Work(share, count, seconds, timed_steps, self._clock.fixed_examples, items)
+
+    def describe_step(self, steps: int, examples: int, *, is_counted: bool) -> Work:
+        """Return the work of the exact step that follows `steps` steps, on some `examples`, or 0 for the usual ones."""
+        work = self.end_round(None, steps)
+        items = self._step_items
+        batch = work.batch if self.share else work.batch or round(items or 0)
+        if not is_counted or items == 0:
+            return work._replace(share=0.0, batch=batch, items=0.0)
+        return work._replace(share=examples / batch if examples else 1.0, batch=batch, items=items or 0.0)
 
     def follow_commit(self, commit: Commit | None) -> None:
         """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.

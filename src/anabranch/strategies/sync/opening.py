@@ -15,7 +15,7 @@ from anabranch.sites import (
     SiteSettings,
     make_token,
 )
-from anabranch.strategies.registry.declaration import exchange_of
+from anabranch.strategies.sync.shared_settings import has_fixed_sites
 from anabranch.utils.notices import forget_shown_notices
 
 
@@ -67,7 +67,7 @@ def open_site(
         definition.settings,
         min_sites or 1,
         deadline,
-        is_fixed=exchange_of(strategy).sites == "fixed",
+        is_fixed=has_fixed_sites(strategy, coordinator),
         site_rank=processes.rank,
         needs_equal_sites=needs_equal_sites,
         initial_sites=initial_sites,

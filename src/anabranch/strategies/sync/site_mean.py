@@ -147,6 +147,8 @@ class SiteMean:
         staged, pending = self._pending
         self._pending = None
         outcome, weight = self._group.finish_round(pending)
+        if not weight:  # An exact step is skipped, so the residual has yet to be applied.
+            return
         x = staged.wait() if isinstance(outcome, Replay) else staged.host
         parts: list[_Part] = outcome
         if isinstance(outcome, Replay):

@@ -67,7 +67,7 @@ class SiteStatistics:
             if mesh is None:
                 return _Outcome(proposal.exchange(None, update_weight), None)
             message = torch.cat([statistics.new_tensor([update_weight if weight is None else weight]), statistics])
-            gatherings = mesh.map(lambda route: _start_gathering(route, message))
+            gatherings = mesh.map(lambda route: start_gathering(route, message, _TAG))
             result = proposal.exchange(mesh, update_weight)
             for _, request in gatherings:
                 request.wait()
@@ -107,9 +107,10 @@ class SiteStatistics:
                 buffer.copy_(x)
 
 
-def _start_gathering(route: Route, message: Tensor) -> tuple[Tensor, Request]:
+def start_gathering(route: Route, message: Tensor, tag: int) -> tuple[Tensor, Request]:
+    """Begin to send `message` to all sites of `route`, and return the rows that the request fills with theirs."""
     link = route.link
     rows = message.repeat(link.size, 1)
     peers = [peer for peer in range(link.size) if peer != link.rank]
-    requests = [link.irecv(rows[peer], peer, _TAG) for peer in peers]
-    return rows, RequestGroup([*requests, *(link.isend(message, peer, _TAG) for peer in peers)])
+    requests = [link.irecv(rows[peer], peer, tag) for peer in peers]
+    return rows, RequestGroup([*requests, *(link.isend(message, peer, tag) for peer in peers)])

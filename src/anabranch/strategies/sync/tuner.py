@@ -3,6 +3,8 @@
 Each commit has every site's times. From those, the oldest member proposes a choice with its next arrival, and the
 commit of that round puts it in force. So no other site's arithmetic or history matters, and a newcomer learns of a
 change from the rounds that it follows.
+
+Only a site that is alone changes its choice without a round, just before it copies its state for a newcomer.
 """
 
 import json
@@ -15,24 +17,43 @@ import torch
 
 from anabranch.comm.compression import make_codec
 from anabranch.errors import UsageError, flag
-from anabranch.sites import Arrival, Commit, Relay, get_name, get_size, make_definition_error, parse_choice
-from anabranch.strategies.runtime.task import Task
+from anabranch.optim import FlatOptimizer
+from anabranch.sites import (
+    DIFFERENT_WEIGHTS,
+    Arrival,
+    Commit,
+    Relay,
+    get_name,
+    get_size,
+    make_definition_error,
+    parse_choice,
+)
+from anabranch.strategies.runtime.task import Task, get_roles
 from anabranch.strategies.sync.carry import Chooser
 from anabranch.strategies.sync.choice import (
     Choice,
     Conditions,
     choose,
     choose_probe,
+    choose_trial,
     count_round_bytes,
+    list_exact,
     predict_speed_up,
     predict_work,
 )
 from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.sync.exact import TaskStepper
 from anabranch.utils.formatting import format_bit_rate, format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
 _ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
+_NEAR_BYTES_PER_SECOND = 100e6  # assumed in its place if the round trip is that of a local network
+_NEAR_SECONDS = 0.005
+_ASSUMED_STEP_SECONDS = 1.0
+# Exact steps cannot return, so they end only when they have cost this share of the run, or these seconds.
+_REGRET_SHARE = 0.005
+_MAX_REGRET_SECONDS = 60.0
 _HANDLING_SECONDS = 0.005  # in which the threads at both ends pass on a message of any size
 _PACKET_BYTES = 1500  # A smaller message arrives no sooner, so its time says little about the bandwidth.
 _FIRST_SAMPLES = 3
@@ -46,6 +67,7 @@ _EVALUATED_ROUNDS = 100  # A warning that the sites gain nothing must hold for m
 _UNEQUAL_PACE = 0.75
 _SMALLER = 0.8
 _TEXT_BYTES = 256
+_SLOW_LINK = "because waiting for every round costs more than those waste"
 
 
 class Sample(NamedTuple):
@@ -95,6 +117,7 @@ class Review:
         self._patience = _REVIEW_SAMPLES
         self._sent = 0.0  # bytes in each round before the last decision
         self._hidden_latency = 0.0
+        self._regret = 0.0  # the seconds that local steps would have saved since exact ones were last better
         self._samples.clear()
 
     def add_work(self, seconds: float, current: Choice) -> None:
@@ -105,9 +128,9 @@ class Review:
         """Take the `sample` of a round with the `current` choice. Return the choice to make now, if any."""
         samples = self._samples
         samples.append(sample)
-        if not self.has_chosen:
+        if not self.has_chosen or self._regret:
             return self._decide(samples, current, 0.0) if len(samples) >= _FIRST_SAMPLES else None
-        seconds = max(sample.step_seconds * current.every / current.fragments, sample.latency)
+        seconds = max(sample.step_seconds * current.round_steps, sample.latency)
         count = max(_RECENT_SAMPLES, min(round(_RECENT_SECONDS / seconds), _MAX_SAMPLES // 4))
         if len(samples) < count:
             return None
@@ -142,10 +165,25 @@ class Review:
         self._hidden_latency = self.conditions.latency - statistics.median_low(each.latency for each in samples)
         self._sent = count_round_bytes(self.conditions.weights, self.conditions.sites, current)
         self.has_chosen = True
+        rounds = len(samples)
         self._samples.clear()
         best = choose(self.conditions, self._given)
         shared = self.conditions._replace(sites=max(2, self.conditions.sites))
+        if current.is_exact:
+            best = self._hesitate(shared, best, rounds)
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
+
+    def _hesitate(self, conditions: Conditions, best: Choice, rounds: int) -> Choice:
+        """Return the `best` choice after that many exact `rounds`, unless it would end them for a brief disturbance."""
+        exact = choose(conditions._replace(must_be_exact=True), self._given)
+        gain = predict_speed_up(conditions, best) / predict_speed_up(conditions, exact)
+        self._regret = self._regret + rounds * conditions.step_seconds * (gain - 1) if gain > _LEAST_GAIN else 0.0
+        if self._regret < min(
+            _MAX_REGRET_SECONDS, _REGRET_SHARE * (conditions.steps or 1000) * conditions.step_seconds
+        ):
+            return exact
+        self._regret = 0.0
+        return best
 
 
 class Tuner(Chooser):
@@ -177,6 +215,23 @@ class Tuner(Chooser):
         self._said: Choice | None = None
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
         self._has_warned = False
+        self._reason = _SLOW_LINK
+
+    def begin(self, optimizer: FlatOptimizer) -> None:
+        """Let a new job take exact steps if it can. They are plain training for as long as the site is alone."""
+        sites = self._sites
+        task = self._task
+        sites.stepper = sites.stepper or TaskStepper(task, sites, optimizer)
+        conditions = self._review.conditions._replace(
+            is_split=bool(task.shard.share),
+            may_be_exact=sites.stepper.suits_exact,
+            must_be_exact=sites.stepper.needs_exact,
+        )
+        self._review.conditions = conditions
+        if not (task.steps or task.restored_tensors("choice")) and (choices := list_exact(conditions, self._given)):
+            self._adopt(_to_text(choices[0]))
+        sites.set_exact(is_exact=self.choice.is_exact)
+        sites.before_export = self._expect_newcomer
 
     def end_round(self) -> None:
         """Measure, and follow the choice of the round that has just been committed."""
@@ -186,18 +241,62 @@ class Tuner(Chooser):
         proposal = self._review_round(commit)
         self._previous = self.choice
         if commit.choice and commit.choice != sites.choice:
-            self.choice = self._parse(commit.choice)
-            sites.choice = commit.choice
-            self._stored.copy_(torch.tensor(list(commit.choice.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
-        sites.proposed_choice = json.dumps(proposal._asdict()) if proposal else sites.choice or None
-        if sites.choice and self._review.has_chosen and not proposal and sites.membership.processes.rank == 0:
+            self._adopt(commit.choice)
+        if self._previous.is_exact and not self.choice.is_exact:
+            proposal = None
+            if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
+                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {self._reason}.")
+        sites.proposed_choice = _to_text(proposal) if proposal else sites.choice or None
+        is_settled = sites.choice and self._review.has_chosen and proposal in (None, self.choice)
+        if is_settled and sites.membership.processes.rank == 0:
             self._report(commit)
 
+    def _adopt(self, text: str) -> None:
+        """Put the choice in `text` in force, or for "" the local steps that measure a link."""
+        sites = self._sites
+        was_exact = self.choice.is_exact
+        self.choice = self._parse(text) if text else choose_probe(self._review.conditions.weights, self._given)
+        sites.choice = text
+        sites.proposed_choice = text or None
+        sites.set_exact(is_exact=self.choice.is_exact)
+        self._stored.copy_(torch.tensor(list(text.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
+        for name in get_roles(self._task).list_names("residual") if was_exact else ():
+            self._task.registered[name].zero_()  # A part of a gradient must not be added to the weights.
+
+    def _expect_newcomer(self) -> None:
+        """If the site takes exact steps alone, choose those with which the next site can measure the link, if any."""
+        sites = self._sites
+        membership = sites.membership
+        job = membership.job
+        text = sites.choice
+        if self.choice.is_exact and job and len(job.members) == 1 and membership.position.sites <= 1:
+            round_trip = job.round_trip + max((each["round_trip"] for each in job.candidates.values()), default=0)
+            guess = self._review.conditions._replace(
+                sites=2,
+                step_seconds=self._review.conditions.step_seconds or _ASSUMED_STEP_SECONDS,
+                latency=round_trip,
+                bytes_per_second=_NEAR_BYTES_PER_SECOND if round_trip < _NEAR_SECONDS else _ASSUMED_BYTES_PER_SECOND,
+                steps=self._task.total_steps,
+                is_split=bool(job.splits),
+            )
+            text = _to_text(trial) if (trial := choose_trial(guess, self._given)) else ""
+        if (text := membership.processes.broadcast_text(text)) != sites.choice:
+            self._adopt(text)
+
     def _review_round(self, commit: Commit) -> Choice | None:
+        is_exact = self.choice.is_exact
         # Trainers agree on their length only after their strategies have started.
-        self._review.conditions = self._review.conditions._replace(
-            steps=self._task.total_steps, is_split=bool(commit.splits)
+        conditions = self._review.conditions._replace(
+            steps=self._task.total_steps, is_split=commit.splits is not False if is_exact else bool(commit.splits)
         )
+        self._review.conditions = conditions._replace(may_be_exact=is_exact)
+        if is_exact and not conditions.must_be_exact:
+            if DIFFERENT_WEIGHTS in commit.dropped.values():
+                self._reason = "because the same gradients have given them different weights"
+            elif not conditions.is_split:
+                self._reason = "because each adds a batch of its own"
+            if self._reason != _SLOW_LINK:
+                return choose_probe(conditions.weights, self._given)
         members = set(commit.arrivals)
         if members != self._members:
             self._members = members
@@ -210,6 +309,8 @@ class Tuner(Chooser):
         sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
+        if sample and is_exact and not sent:  # The next site may be near.
+            sample = sample._replace(bytes_per_second=_NEAR_BYTES_PER_SECOND)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
             self._review.add_work(work, self.choice)
         return self._review.add(sample, self.choice) if sample else None
@@ -221,7 +322,7 @@ class Tuner(Chooser):
             choice = Choice(**values)
             make_codec(choice.compress)
             is_valid = all(type(count) is int and 0 <= count < 1 << 31 for count in choice[:3])
-            is_valid &= 0 < choice.fragments * max(1, choice.delay) <= choice.every
+            is_valid &= choice[:3] == (0, 1, 0) or 0 < choice.fragments * max(1, choice.delay) <= choice.every
             is_valid &= choice.outer_learning_rate > 0 and 0 <= choice.outer_momentum < 1
         except (TypeError, AttributeError, UsageError):
             is_valid = False
@@ -255,6 +356,10 @@ class Tuner(Chooser):
         if warning and is_lasting:
             self._has_warned = True
             notice(warning)
+
+
+def _to_text(choice: Choice) -> str:
+    return json.dumps(choice._asdict())
 
 
 def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]) -> str:

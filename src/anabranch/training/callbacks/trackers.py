@@ -60,7 +60,7 @@ class _RoundFilter:
             return {}
         has_changed = self._last != (entry["members"], entry["contributors"])
         self._last = (entry["members"], entry["contributors"])
-        if not (has_changed or is_logged_step(entry["round"])):
+        if not (has_changed or "rounds" in entry or is_logged_step(entry["round"])):
             return {}
         return {"round": entry["round"], "members": len(entry["members"]), "contributors": len(entry["contributors"])}
 

@@ -105,7 +105,11 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     _check_muon(config)
     _check_compile(config)
     if config.parallel.join is not None:
-        describe_strategy(with_period(strategy, 1) if config.model.description.kind == "dbn" else strategy, "join")
+        describe_strategy(
+            with_period(strategy, 1) if config.model.description.kind == "dbn" else strategy,
+            "join",
+            config.parallel.join,
+        )
     if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
         _check_fsdp(config)
         _check_runs_on_shards(config, strategy)

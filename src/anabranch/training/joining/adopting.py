@@ -13,6 +13,7 @@ from anabranch.training.config.resolution import get_defaults_mode
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.checking import check_not_a_path, check_options
 from anabranch.training.joining.describing import get_job_value
+from anabranch.utils.option_names import to_standard_name
 
 # Other words may have the same effect here, as two copies of a tokenizer do. So the effect is compared later.
 _COMPARED_BY_EFFECT = ("tokenizer", *JOB_TOPICS["preparation"])
@@ -24,7 +25,7 @@ def read_job_options(definition: JobDefinition) -> dict[str, Any]:
     check_options(definition.options)
     defaults = Config()
     options = {name: defaults[name] for name in (*PUBLISHED_OPTIONS, "eval_every")} | dict(definition.options)
-    names = {*list_published(options), *(BATCH_OPTIONS if options["strategy"] == "allreduce" else ())}
+    names = {*list_published(options), *(x for x in BATCH_OPTIONS if to_standard_name(x) in definition.settings)}
     return {name: value for name, value in options.items() if name in names}
 
 

@@ -22,10 +22,9 @@ from anabranch.sites import (
     hash_text,
     shorten,
 )
-from anabranch.strategies.registry.declaration import exchange_of
 from anabranch.strategies.sync.checksums import project_values
 from anabranch.strategies.sync.joint_stopping import may_stop_early
-from anabranch.strategies.sync.shared_settings import list_strategy_values
+from anabranch.strategies.sync.shared_settings import has_fixed_sites, list_strategy_values
 from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.examples_hash import hash_training_examples
@@ -109,7 +108,7 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
     """Return the values of the training options that must be equal at all sites."""
     names = (*JOB_TOPICS["optimizer"], *JOB_TOPICS["schedule"], "epochs", "max_steps", "penalty", "seed")
     values = {name: get_job_value(run.config, name) for name in names}
-    if exchange_of(run.training.plan.strategy).sites == "fixed":
+    if has_fixed_sites(run.training.plan.strategy, run.config.parallel.join):
         values |= {name: run.config[name] for name in BATCH_OPTIONS}
     if may_stop_early(run.training.plan.stopping):
         values |= {name: run.config[name] for name in JOB_TOPICS["stopping"]}

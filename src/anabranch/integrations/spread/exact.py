@@ -1,0 +1,167 @@
+"""Exact steps across sites in a user's loop.
+
+The loop itself clips, steps and keeps its averages, so it runs for every step of the job. While the site has no
+examples of its own, as when it catches up, the mean of the others replaces a gradient that does not count.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.adapters import UserLoop
+from anabranch.models.flat import FlatParameters
+from anabranch.optim.factories import step_needs_arguments, switches_weights
+from anabranch.optim.sharing import adopt_optimizers, share_optimizers
+from anabranch.optim.stored import join_class_names
+from anabranch.strategies import Task
+from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.sync.exact import Contribution
+from anabranch.strategies.sync.step_notes import StepNotes
+from anabranch.types import Batch, Step
+from anabranch.utils.notices import notice
+
+_SCHEDULED = ("lr", "weight_decay", "momentum")
+
+
+def describe_optimizers(optimizers: Sequence[Optimizer]) -> dict[str, str]:
+    """Return the setting by which sites make sure that they can share the state of their `optimizers`."""
+    sizes = [sum(p.requires_grad for p in group["params"]) for each in optimizers for group in each.param_groups]
+    return {"the optimizer": f"{join_class_names(optimizers)} with groups of {sizes} parameters"}
+
+
+class LoopStepper:
+    """The `Stepper` of a user's `loop` among these `sites`. Its `optimizers` train the parameters `flat` of `module`.
+
+    Attributes:
+        task: The strategy's present task.
+        scaler: The loop's `GradScaler`, if it has one.
+        is_spare: Whether the gradient of the next step must not count.
+    """
+
+    task: Task
+
+    def __init__(
+        self,
+        sites: ElasticGroup,
+        loop: UserLoop,
+        module: nn.Module,
+        flat: FlatParameters,
+        optimizers: Sequence[Optimizer],
+    ) -> None:
+        self._sites = sites
+        self._loop = loop
+        self._flat = flat
+        self._optimizers = optimizers
+        self._received_weights: Tensor | None = None
+        self._own_settings = list[tuple[dict[str, Any], str, Any]]()
+        self._is_counted = False
+        self._has_reported = False
+        self.scaler: Any = None
+        self.is_spare = False
+        self.needs_exact = any(map(switches_weights, optimizers))
+        embeddings = [each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
+        writes_weights = any(each.max_norm is not None for each in embeddings)
+        # Several optimizers may each have a backward pass of their own.
+        self.suits_exact = len(optimizers) == 1 and not (step_needs_arguments(optimizers[0]) or writes_weights)
+
+    @contextmanager
+    def hooked(self) -> Iterator[None]:
+        """Refuse a backward pass between the optimizers of one step, whose gradients no round would average."""
+
+        def check(_: Tensor) -> None:
+            if self._loop.updating and self._sites.is_exact:
+                raise UsageError(
+                    "Sites average their gradients once in a step, but this loop has another backward pass between "
+                    "the steps of its optimizers. Step all of them after the last one, or use 'auto'."
+                )
+
+        with ExitStack() as stack:
+            stack.callback(self._restore_settings)
+            for parameter in self._flat.parameters if len(self._optimizers) > 1 and self._sites.is_exact else ():
+                stack.enter_context(parameter.register_post_accumulate_grad_hook(check))  # type: ignore[no-untyped-call]
+            yield
+
+    # The step.
+
+    def compute(self, batch: Batch) -> Contribution:  # noqa: ARG002
+        loop = self._loop
+        self._is_counted = self._sites.steps.has_examples and not self.is_spare
+        self.is_spare = False
+        overflow = self._sites.membership.processes.any(loop.overflow and self._is_counted)
+        unused = [index for index, is_used in enumerate(loop.used) if not is_used]
+        settings = [math.nan if group.get(key) is None else float(group[key]) for group, key in self._iter_settings()]
+        notes = StepNotes(unused, overflow, [*settings, self.scaler.get_scale() if self.scaler else 0.0])
+        gradient = loop.gradients.gather() if loop.in_place else loop.gradients.copy()
+        return Contribution(gradient, notes, self._is_counted and not overflow)
+
+    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step:
+        loop = self._loop
+        *settings, scale = notes.settings
+        if self.scaler and scale not in (0, self.scaler.get_scale()):  # A newcomer's would overflow for a while.
+            self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale})
+        unused = set(notes.unused)
+        loop.overflow = notes.overflow
+        loop.used = [mean is not None and index not in unused for index in range(len(loop.used))]
+        for parameter, is_used in zip(self._flat.parameters, loop.used, strict=True):
+            if not (is_used or (notes.overflow and self.scaler)):
+                parameter.grad = None
+        self._use_settings(settings)
+        if mean is None:
+            loop.wait_for_update(replaced=True)
+        else:
+            loop.step(mean)
+        self._restore_settings()
+        return self.task.step(0.0, batch)
+
+    def _iter_settings(self) -> Iterator[tuple[dict[str, Any], str]]:
+        return ((group, key) for each in self._optimizers for group in each.param_groups for key in _SCHEDULED)
+
+    def _use_settings(self, settings: Sequence[float]) -> None:
+        for (group, key), value in zip(self._iter_settings(), settings, strict=True):
+            own = group.get(key)
+            if own is None or math.isnan(value) or float(own) == value:
+                continue
+            self._own_settings.append((group, key, own))
+            group[key] = own.new_full(own.shape, value) if isinstance(own, Tensor) else value
+            if self._is_counted and not (self._has_reported or math.isclose(float(own), value, rel_tol=1e-6)):
+                self._has_reported = True
+                notice(
+                    f"At step {self.task.steps + 1:,}, this site has {key}={float(own):.4g}. All sites must take the "
+                    f"same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass "
+                    "the scheduler to spread."
+                )
+
+    def _restore_settings(self) -> None:
+        while self._own_settings:
+            group, key, value = self._own_settings.pop()
+            group[key] = value
+
+    # The state of the optimizers.
+
+    def export_optimizer(self) -> Mapping[str, Tensor]:
+        received = self._sites.received_optimizer
+        return share_optimizers(self._optimizers, self._flat.parameters) if received is None else received
+
+    def note_start(self) -> None:
+        """Note that the strategy has just started, perhaps from the state of another site."""
+        # The loop's `optimizer.train()` may yet move the weights by a state that does not belong to them.
+        keeps_weights = self.needs_exact and self._sites.received_optimizer is not None
+        self._received_weights = self._flat.weights.to("cpu", copy=True) if keeps_weights else None
+
+    def adopt_received(self) -> None:
+        """Give the optimizers a state that has come from another site, now that the loop has loaded any of its own."""
+        if self._sites.received_optimizer is None:
+            return
+        adopt_optimizers(self._optimizers, self._flat.parameters, self._sites.received_optimizer)
+        self._sites.received_optimizer = None
+        if self._received_weights is not None:
+            self._flat.weights.copy_(self._received_weights)
+            self._flat.push()
+            self._received_weights = None
+        for optimizer in filter(switches_weights, self._optimizers):
+            optimizer.train()  # type: ignore[attr-defined]

@@ -1,0 +1,136 @@
+"""Exact steps across sites: each is one round, after which all sites apply the same mean gradient.
+
+A site whose loss is a mean over n examples or tokens, with the gradient g and the codec Q with error feedback:
+
+    1  send Q(n g), which depends on nothing that the other sites send
+    2  once the round is committed, divide the sum by that of the n
+    3  clip the result, and step the optimizer
+
+Without a codec, that is the step of one site on all those examples (Goyal et al. 2017, equation 4). A site without
+examples of its own takes the step too, and so does a newcomer for each round that it has missed.
+"""
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import make_codec
+from anabranch.comm.compression.codec import prepare_codec
+from anabranch.objectives.wrapped import find_counted
+from anabranch.optim import FlatOptimizer, Rule
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync.rounds import Rounds
+from anabranch.strategies.sync.step_notes import StepNotes
+from anabranch.types import Batch, Step
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
+
+
+class Contribution(NamedTuple):
+    """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
+
+    `examples` is the size of its batch, or 0 for the usual one.
+    """
+
+    gradient: Tensor
+    notes: StepNotes
+    is_counted: bool
+    examples: int = 0
+
+
+class Stepper(Protocol):
+    """The source of a site's gradients, and its optimizer.
+
+    Attributes:
+        suits_exact: Whether `auto` may take exact steps.
+        needs_exact: Whether it must.
+    """
+
+    suits_exact: bool
+    needs_exact: bool
+
+    def compute(self, batch: Batch) -> Contribution:
+        """Return the site's contribution to the step on `batch`."""
+
+    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
+        """Take the step with the `mean` gradient, or without one let it pass. Return it if the site has trained."""
+
+    def export_optimizer(self) -> Mapping[str, Tensor]:
+        """Return the optimizer's state for a newcomer, as `optim/sharing.py` describes."""
+
+
+class TaskStepper:
+    """The `Stepper` of a `task` that computes its own gradients, as in `train` and `fit`."""
+
+    needs_exact = False
+
+    def __init__(self, task: Task, sites: "ElasticGroup", optimizer: FlatOptimizer) -> None:
+        self._task = task
+        self._sites = sites
+        self._optimizer = optimizer
+        self._counted = find_counted(task.objective)
+        self._loss: float | None = None
+        self.suits_exact = sites.has_gradients and find_lockstep_scope(task.objective) == "replicated"
+        if sites.received_optimizer is not None:
+            optimizer.adopt_state(sites.received_optimizer)
+            sites.received_optimizer = None
+
+    def compute(self, batch: Batch) -> Contribution:
+        objective = self._task.objective
+        steps = self._sites.steps
+        self._loss = None
+        if not steps.has_examples or steps.is_late(self._task.steps):
+            return Contribution(torch.zeros_like(objective.weights), StepNotes(), is_counted=False)
+        self._loss, gradient = objective.gradient(batch)
+        if self._counted:
+            steps.count_items(self._counted.count(batch))
+        return Contribution(gradient, StepNotes(objective.unused() or ()), is_counted=True, examples=len(batch))
+
+    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
+        if mean is None:
+            self._optimizer.advance_step()
+        else:
+            self._optimizer.step(mean, notes.unused)
+        if self._loss is not None:
+            return self._task.step(self._loss, batch)
+        self._optimizer.take_norm()
+        self._task.skip()
+        return None
+
+    def export_optimizer(self) -> Mapping[str, Tensor]:
+        return self._optimizer.share_state()
+
+
+def train_exactly(task: Task, sites: "ElasticGroup", comm: Communicator, rule: Rule, compress: str) -> Iterator[Step]:
+    """Train `task` with exact steps to its end. `comm` has only this site."""
+    w = task.objective.weights
+    task.keep("weights", w, scope="replicated")
+    optimizer = task.optimizer(rule, w)
+    codec = make_codec(compress)
+    residual = w.new_zeros(len(w) if codec else 0, device="cpu")
+    if codec:
+        task.keep("unsent", residual, role="residual")
+        prepare_codec(codec, residual)
+    sites.add_fragment(w)
+    sites.stepper = sites.stepper or TaskStepper(task, sites, optimizer)
+    sites.set_exact(is_exact=True)
+    rounds = Rounds(task, optimizer, 1, lambda: None, step_exactly=partial(take_exact_step, sites, compress, residual))
+    for batches in task.epochs(comm, stepwise=True):
+        yield from rounds.epoch(batches)
+
+
+def take_exact_step(sites: "ElasticGroup", compress: str, residual: Tensor, batch: Batch) -> Step | None:
+    """Take the step on `batch` together with the other `sites`. The codec `compress` has that `residual` [P]."""
+    stepper = sites.stepper
+    assert stepper is not None
+    contribution = stepper.compute(batch)
+    has_mean, notes = sites.average_gradient(contribution, make_codec(compress), residual)  # 1 and 2
+    step = stepper.apply(batch, contribution.gradient if has_mean else None, notes)  # 3
+    sites.follow_commit()
+    return step

@@ -1,0 +1,83 @@
+"""What the sites of an exact step tell each other beside their gradients. It adds no round trip."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import SizedTag
+from anabranch.sites import Mean, Mesh, Proposal, Replay, SiteProcesses
+from anabranch.strategies.sync.site_statistics import start_gathering
+
+_TAG = SizedTag(114)
+_NAME = "notes"
+
+
+class StepNotes(NamedTuple):
+    """The notes of one site, or those of all together.
+
+    Attributes:
+        unused: The indices of the parameters without a gradient at any site that counts.
+        overflow: Whether a `GradScaler` has found a gradient that is not finite at any site.
+        settings: The numbers that a user's loop may change between steps, such as rates. The oldest site's hold.
+    """
+
+    unused: Sequence[int] = ()
+    overflow: bool = False
+    settings: Sequence[float] = ()
+
+
+class NotesExchange:
+    """The exchange of a site's `notes` on that many `parameters`, in one round. Collective over the `processes`.
+
+    Attributes:
+        result: The notes of all sites, after `take_from`.
+    """
+
+    def __init__(self, notes: StepNotes, parameters: int, processes: SiteProcesses) -> None:
+        self._flags = torch.ones(parameters + 1, dtype=torch.int32, device="cpu")  # whether each is used, and overflow
+        self._flags[list(notes.unused)] = 0
+        self._flags[-1] = notes.overflow
+        processes.allreduce(self._flags, "max")
+        self._settings = np.array(notes.settings, dtype=np.float64).view(np.uint8)
+        self.result = notes
+
+    def add_to(self, proposal: Proposal) -> Proposal:
+        """Return `proposal` with the exchange of the notes."""
+
+        def exchange(mesh: Mesh | None, weight: float) -> tuple[Any, Tensor]:
+            message = self._encode(is_counted=bool(weight))
+            gatherings = mesh.map(lambda route: start_gathering(route, message, _TAG)) if mesh else []
+            result = proposal.exchange(mesh, weight)
+            for _, request in gatherings:
+                request.wait()
+            return result, gatherings[0][0] if gatherings else message[None]
+
+        def forward(outcome: tuple[Any, Tensor]) -> Mean | None:
+            result, rows = outcome
+            if (mean := proposal.forward(result)) is None:
+                return None
+
+            def pack(slices: Sequence[slice]) -> Mapping[str, Tensor]:
+                return {**mean.pack(slices), _NAME: rows}
+
+            return mean._replace(pack=pack)
+
+        return proposal._replace(exchange=exchange, forward=forward)
+
+    def take_from(self, outcome: Any) -> Any:
+        """Keep the notes in the `outcome` of a committed round, and return the round's own result."""
+        result, rows = (outcome, outcome.parts[0][1][_NAME]) if isinstance(outcome, Replay) else outcome
+        settings, bits = np.split(rows.numpy(), [len(self._settings)], axis=1)
+        *used, overflow = np.unpackbits(np.bitwise_or.reduce(bits), count=len(self._flags)).tolist()
+        unused = [index for index, is_used in enumerate(used) if not is_used]
+        self.result = StepNotes(unused, bool(overflow), settings[0].copy().view(np.float64).tolist())
+        return result
+
+    def _encode(self, *, is_counted: bool) -> Tensor:
+        flags = self._flags.numpy().copy()
+        if not is_counted:
+            flags[:-1] = 0
+        return torch.from_numpy(np.concatenate([self._settings, np.packbits(flags)]))

@@ -1,0 +1,309 @@
+"""Loops whose sites average their gradients in every step. Each site is a thread, and they meet at a relay."""
+
+import threading
+import time
+from concurrent.futures import FIRST_EXCEPTION, wait
+from functools import partial
+
+import pytest
+import schedulefree
+import torch
+from site_threads import Crash, RelayCoordinator, flatten, start, wait_until
+from time_limits import scale_timeout
+from torch import nn
+from torch.utils.data import DataLoader
+
+import anabranch
+from anabranch.errors import UsageError
+from anabranch.sites import StepClock
+from anabranch.sites.protocol import exchange, state_transfer, transfer
+from anabranch.strategies.sync import tuner
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+# The last batch of an epoch has two sequences, which is fewer than three sites. Some sequences have no label.
+ROWS = [torch.tensor([1 + (number * 7 + place) % 19 for place in range(1 + number % 6)]) for number in range(50)]
+ADAMW = partial(torch.optim.AdamW, lr=0.02, weight_decay=0.1)
+LOCAL = threading.local()
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head, self.rare = nn.Embedding(20, 6), nn.Linear(6, 20), nn.Linear(6, 6)
+        generator = torch.Generator().manual_seed(0)
+        for parameter in self.double().parameters():
+            nn.init.normal_(parameter, std=0.5, generator=generator)
+
+    def forward(self, tokens):
+        x = self.embedding(tokens[:, :-1])
+        if (is_rare := (tokens[:, 0] == 8) & (tokens[:, 1] > 0)).any():  # Most steps leave this layer unused.
+            x = x + is_rare[:, None, None] * self.rare(x)
+        return nn.functional.cross_entropy(self.head(x).transpose(1, 2), tokens[:, 1:], ignore_index=0)
+
+
+def pad(rows):
+    return torch.stack([nn.functional.pad(row, (0, 6 - len(row))) for row in rows])
+
+
+class Loop:
+    """A recipe with clipping and a schedule. `batches` has the site's batch of each step."""
+
+    def __init__(self, make_optimizer=ADAMW, slowness=1, before_step=lambda _: None, scale=None, clip=0.3):
+        self.model, self.slowness, self.before_step = Model(), slowness, before_step
+        self.optimizer = make_optimizer(self.model.parameters())
+        self.scheduler = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1, 0.1, 40)
+        self.scaler = torch.amp.GradScaler("cpu", scale or 1, enabled=bool(scale))
+        self.batches, self.examples, self.clip = {}, 0, clip
+
+    def step(self, tokens, replica=None):
+        getattr(self.optimizer, "train", int)()
+        self.optimizer.zero_grad()
+        self.scaler.scale(self.model(tokens) * ((replica and self.before_step(replica)) or 1)).backward()
+        self.scaler.unscale_(self.optimizer)
+        if replica:
+            replica.average_gradients(scaler=self.scaler, tokens=(tokens[:, 1:] > 0).sum())
+        nn.utils.clip_grad_norm_(self.model.parameters(), self.clip)
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.scheduler.step()
+
+    def run(self, relay, name, strategy="allreduce", batch=12, rows=ROWS, **options):
+        LOCAL.loop = self
+        options = {"steps": 20, "split_batches": True, "scheduler": self.scheduler} | relay.invite(name) | options
+        with anabranch.spread(self.model, self.optimizer, strategy, join=relay.address, **options) as self.replica:
+            for tokens in self.replica.batches(DataLoader(rows, batch, collate_fn=pad)):
+                self.batches[self.replica.steps], self.examples = tokens, len(tokens)
+                self.step(tokens, self.replica)
+        return self
+
+    def replay(self, batches):
+        for tokens in batches:
+            self.step(tokens)
+        return self
+
+    @property
+    def rounds(self):
+        return [entry for entry in self.replica.membership_log if entry["kind"] == "round"]
+
+    @property
+    def state(self):
+        return flatten(self.model), self.optimizer.state_dict()["state"]
+
+
+@pytest.fixture
+def relay(tmp_path, monkeypatch):
+    monkeypatch.setattr(StepClock, "_take_seconds", lambda _: 10 * LOCAL.loop.slowness * LOCAL.loop.examples)
+    coordinator = RelayCoordinator(tmp_path)
+    yield coordinator
+    coordinator.stop()
+
+
+def start_all(relay, loops, *arguments, **options):
+    futures = []
+    for number, loop in enumerate(loops):
+        futures.append(start(loop.run, relay, str(number), *arguments, start_sites=len(loops), **options))
+        with relay.watch() as hub:
+            wait_until(lambda: hub.job.attempt or futures[0].done())
+    return futures
+
+
+def finish(futures, *, shares_optimizer=True):
+    for future in wait(futures, scale_timeout(60), FIRST_EXCEPTION).done:
+        future.result()
+    first, *others = (future.result(0) for future in futures)
+    for other in others:
+        torch.testing.assert_close(
+            other.state[: 1 + shares_optimizer], first.state[: 1 + shares_optimizer], rtol=0, atol=0
+        )
+    return first
+
+
+def list_whole_batches(steps=20):
+    return (list(DataLoader(ROWS, 12, collate_fn=pad)) * steps)[:steps]
+
+
+def list_counted_batches(loops):
+    return [
+        torch.cat([loops[int(x)].batches[entry["step"] - 1] for x in entry["contributors"]])
+        for entry in loops[0].rounds
+    ]
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "auto --compress none"])
+@pytest.mark.parametrize("slowness", [(1, 1), (1, 2, 5)])
+def test_sites_equal_a_loop_without_anabranch(relay, strategy, slowness):
+    loops = [Loop(slowness=each) for each in slowness]
+    first = finish(start_all(relay, loops, strategy))
+    torch.testing.assert_close(first.state, Loop().replay(list_whole_batches()).state)
+    assert len({len(loop.batches[17]) for loop in loops}) == len(set(slowness))
+
+
+def test_added_batches_of_different_sizes_count_by_their_tokens(relay):
+    loops = [Loop(), Loop()]
+    options = {"split_batches": False, "start_sites": 2}
+    first = finish([start(loops[x].run, relay, str(x), batch=3 + 4 * x, rows=ROWS[x::2], **options) for x in range(2)])
+    torch.testing.assert_close(first.state, Loop().replay(list_counted_batches(loops)).state)
+
+
+def test_gradient_follows_its_header_at_once_although_the_tokens_vary(relay, monkeypatch):
+    headers, send = [], exchange._send_header
+    monkeypatch.setattr(exchange, "_send_header", lambda mesh, own: headers.append(own) or send(mesh, own))
+    finish(start_all(relay, [Loop(), Loop()]))
+    later = [each for each in headers if each.arrival.step > 1 and each.arrival.is_gradient]
+    assert len({each.assumed_weight for each in later}) > 2
+    assert all(each.assumed_weight == each.arrival.items for each in later)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_error_feedback_keeps_four_bits_close_to_the_exact_result(relay, count):
+    sgd = partial(torch.optim.SGD, lr=0.3)
+    first = finish(start_all(relay, [Loop(sgd, clip=1e9) for _ in range(count)], compress="fp4", rows=ROWS[:12]))
+    exact = flatten(Loop(sgd, clip=1e9).replay([pad(ROWS[:12])] * 20).model)
+    assert 0 < (flatten(first.model) - exact).norm() < 0.03 * (exact - flatten(Model())).norm()
+
+
+def test_others_commit_the_step_of_a_failed_site_and_then_take_its_share(relay):
+    def crash(replica):
+        if replica.steps == 6:
+            raise Crash
+
+    loops = [Loop(), Loop(), Loop(before_step=crash)]
+    first = finish(start_all(relay, loops)[:2])
+    batches = list_counted_batches(loops)
+    assert [len(each) for each in batches[5:8]] == [12, 8, 12]
+    torch.testing.assert_close(first.state, Loop().replay(batches).state)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "make_optimizer"),
+    [
+        ("allreduce", ADAMW),
+        ("allreduce", partial(torch.optim.Adafactor, lr=0.02)),
+        ("auto --compress none", partial(schedulefree.AdamWScheduleFree, lr=0.02, warmup_steps=8)),
+    ],
+    ids=["adamw", "adafactor", "schedule-free"],
+)
+def test_newcomer_gets_the_optimizer_and_replays_the_steps_that_did_not_wait(
+    relay, monkeypatch, strategy, make_optimizer
+):
+    newcomer, futures, send = Loop(make_optimizer), [], transfer.send_state
+
+    def invite(replica):
+        if replica.steps == 3:
+            futures.append(start(newcomer.run, relay, "1", strategy, scheduler=None))
+            wait_until(lambda: replica._elastic_group.membership.protocol.transfer.choose_newcomer(is_idle=False))
+        if replica.steps == 9:
+            monkeypatch.setattr(state_transfer, "NEAR_SECONDS", 1)
+
+    def send_slowly(*arguments, **options):
+        wait_until(lambda: first.replica.steps >= 9)
+        send(*arguments, **options)
+
+    monkeypatch.setattr(state_transfer, "NEAR_SECONDS", -1)
+    monkeypatch.setattr(transfer, "send_state", send_slowly)
+    first = Loop(make_optimizer, before_step=invite)
+    with pytest.warns(UserWarning, match="so it follows the oldest"):  # Its scheduler has begun at 0.
+        first.run(relay, "0", strategy)
+    torch.testing.assert_close(finish(futures).state, first.state, rtol=0, atol=0)
+    assert min(newcomer.batches) == 4
+    assert 9 < min(entry["step"] for entry in first.rounds if "1" in entry["contributors"]) < 14
+    torch.testing.assert_close(first.state, Loop(make_optimizer).replay(list_whole_batches()).state)
+
+
+def test_site_that_is_dropped_within_a_step_returns_with_the_same_state(relay):
+    def spoil(replica):
+        if replica.steps == 5:
+            loops[1].model.head.weight.data.add_(3)
+
+    loops = [Loop(before_step=lambda x: time.sleep(0.3 if x.size == 1 else 0)), Loop(before_step=spoil)]
+    first = finish(start_all(relay, loops))
+    assert [entry["dropped"] for entry in first.rounds if entry["dropped"]] == [{"1": "its common weights differ"}]
+    torch.testing.assert_close(first.state, Loop().replay(list_counted_batches(loops)).state)
+
+
+def test_auto_changes_to_local_steps_if_a_loop_makes_the_weights_differ(relay):
+    def spoil(_):
+        loops[1].model.head.weight.data.add_(0.1)
+
+    loops = [Loop(), Loop(before_step=spoil)]
+    first = finish(start_all(relay, loops, "auto", min_sites=2), shares_optimizer=False)
+    assert not any(entry["dropped"] for entry in first.rounds[4:])
+
+
+def test_overflow_at_one_site_skips_the_step_at_all(relay):
+    loops = [Loop(scale=64), Loop(scale=1024, before_step=lambda replica: replica.steps == 3 and torch.inf)]
+    first = finish(start_all(relay, loops))
+    batches = list_whole_batches()
+    reference = Loop().replay(batches[:3])
+    reference.scheduler.step()
+    torch.testing.assert_close(first.state, reference.replay(batches[4:]).state)
+    assert [loop.scaler.get_scale() for loop in loops] == [32, 32]
+
+
+def test_site_that_waits_within_a_step_saves_the_state_before_it(relay, tmp_path, monkeypatch):
+    def crash(replica):
+        if replica.steps == 7:
+            raise Crash
+
+    monkeypatch.setenv("ANABRANCH_JOIN_SECONDS", "4")
+    wait(start_all(relay, [Loop(), Loop(before_step=crash)], min_sites=2, out=tmp_path / "out"))
+    monkeypatch.delenv("ANABRANCH_JOIN_SECONDS")
+    first = finish(start_all(relay, [Loop(), Loop()], min_sites=2, out=tmp_path / "out"))
+    assert min(first.batches) == 7
+    torch.testing.assert_close(first.state, Loop().replay(list_whole_batches()).state)
+
+
+def test_auto_changes_to_local_steps_in_one_round_when_the_link_becomes_slow(relay, monkeypatch, capsys):
+    def measure(arrivals, *_, **__):
+        return tuner.Sample(1.0, 0.9 if arrivals[0].step > 10 else 0.001, 1e8)
+
+    monkeypatch.setattr(tuner, "measure_round", measure)
+    monkeypatch.setattr(tuner.Review, "add_work", lambda *_: None)
+    loops = [Loop(), Loop()]
+    finish(start_all(relay, loops, "auto", steps=30), shares_optimizer=False)
+    [step] = {next(x["step"] for x in loop.rounds if x.get("choice", {}).get("every")) for loop in loops}
+    assert 10 < step < 20
+    assert f"After step {step}, the sites change from exact to local steps" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("has_two_passes", [False, True])
+def test_several_optimizers_share_the_round_of_one_backward_pass(relay, has_two_passes):
+    def train(model, rows, name=None):
+        LOCAL.loop = Loop()
+        optimizers = [ADAMW(model.embedding.parameters()), ADAMW([*model.head.parameters(), *model.rare.parameters()])]
+        options = name and {
+            "join": relay.address,
+            "start_sites": 2,
+            "examples_per_step": len(rows),
+            **relay.invite(name),
+        }
+        with anabranch.spread(model, optimizers, "allreduce", **options or {}):
+            for _ in range(4):
+                model.zero_grad()
+                for optimizer in optimizers:
+                    if has_two_passes or optimizer is optimizers[0]:
+                        model(pad(rows)).backward()
+                    optimizer.step()
+        return flatten(model)
+
+    rows = ROWS[5::6]
+    futures = [start(train, Model(), part, name) for name, part in (("0", rows[:3]), ("1", rows[3:]))]
+    for future in futures:
+        if has_two_passes:
+            assert "another backward pass" in str(future.exception(scale_timeout(60)))
+        else:
+            torch.testing.assert_close(future.result(scale_timeout(60)), train(Model(), rows))
+
+
+@pytest.mark.parametrize("options", [{"compress": "powersgd:1"}, {"overlap": True}])
+def test_options_that_need_fixed_sites_are_refused(relay, options):
+    with pytest.raises(UsageError, match=r"powersgd|overlap"):
+        Loop().run(relay, "0", **options)
+
+
+def test_log_joins_the_rounds_of_a_long_job_and_loses_none(relay, monkeypatch):
+    monkeypatch.setattr("anabranch.sites.monitoring.round_log._DETAIL", 4)
+    first = finish(start_all(relay, [Loop(), Loop()], steps=80, rows=ROWS[:48]))
+    assert len(first.rounds) < 20
+    assert sum(entry.get("rounds", 1) for entry in first.rounds) == first.rounds[-1]["round"] == 80
