@@ -89,7 +89,7 @@ def _train_site(run: Run, site: int, hosts: Hosts) -> None:
     (hosts.folder / f"{site}.json").write_text(json.dumps(result), encoding="utf-8")
 
 
-def _host_lighthouse(hosts: Hosts, sites: int) -> None:
+def host_lighthouse(hosts: Hosts, sites: int) -> None:
     from torchft.coordination import LighthouseServer
 
     _server = LighthouseServer(hosts.coordinator, sites, quorum_tick_ms=10)
@@ -113,7 +113,7 @@ def run_on_hosts(run: Run, link: Link, watch: Callable[[Hosts], object] = lambda
     options = {"is_relayed": run.library == OURS, "last_mbit": link.mbit * run.sites * has_hub}
     with open_hosts(run.sites + has_hub, link.rig, link.mbit, link.delay_ms / (1 + has_hub), **options) as hosts:
         if run.library == "torchft":
-            hosts.start(hosts.count - 1, "log", partial(_host_lighthouse, hosts, run.sites))
+            hosts.start(hosts.count - 1, "log", partial(host_lighthouse, hosts, run.sites))
             time.sleep(2)
         elif run.library == "Flower":
             rounds = run.steps // int(run.get_option("every"))

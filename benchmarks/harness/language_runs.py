@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 import anabranch
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
+from anabranch.strategies.sync.elastic_group import ElasticGroup
 from harness.flower_site import join_flower
 from harness.torchft_site import join_torchft
 
@@ -141,10 +142,25 @@ class _Clock(anabranch.Callback):
 
     def on_step(self, _: str, step: Any) -> None:
         self.losses.append(float(step.loss))
-        if pace := self._run.compute_pace(self._site, step.examples):
-            time.sleep(min(max(0, self._began + pace - time.monotonic()), pace))
+        if self._run.pace:
+            self._sleep(step.examples)
             self._hook = nn.modules.module.register_module_forward_pre_hook(self._begin_step)
         self.times.append(time.monotonic())
+
+    def _sleep(self, examples: int) -> None:
+        pace = self._run.compute_pace(self._site, examples)
+        time.sleep(min(max(0, self._began + pace - time.monotonic()), pace))
+        self._began = -math.inf
+
+    def pace_gradients(self) -> None:
+        """In this process, sleep before the round of an exact step, which the pace would otherwise hide."""
+        average = ElasticGroup.average_gradient
+
+        def sleep_and_average(sites: ElasticGroup, own: Any, *arguments: Any) -> Any:
+            self._sleep(own.examples)
+            return average(sites, own, *arguments)
+
+        ElasticGroup.average_gradient = sleep_and_average
 
     def _begin_step(self, *_: object) -> None:
         self._began = time.monotonic()
@@ -157,6 +173,8 @@ class _Clock(anabranch.Callback):
 def train_with_fit(run: Run, number: int = 0, **placement: Any) -> tuple[float, Times, list[float]]:
     """Return the held-out loss, and the time and the loss of each step of the site with that `number`."""
     clock = _Clock(run, number)
+    if run.pace and "join" in placement:
+        clock.pace_gradients()
     result = anabranch.fit(
         run.model,
         load_text("train").numpy(),

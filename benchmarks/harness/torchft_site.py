@@ -46,8 +46,29 @@ def join_torchft(
 
     `outer` is the outer learning rate and momentum. With a `delay`, the transfer overlaps that many steps.
     """
-    from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
+
+    sgd = torch.optim.SGD(model.parameters(), *outer, nesterov=True)
+    overlap = {"fragment_sync_delay": delay, "fragment_update_alpha": 0.5 if delay else 0.0}
+    with (
+        open_manager(model, lighthouse, name, min_replicas, timeout) as manager,
+        DiLoCo(manager, [model], optimizer, sgd, every, pin_memory=False, use_bucketization=True, **overlap),
+    ):
+        yield manager
+
+
+@contextmanager
+def open_manager(
+    model: nn.Module,
+    lighthouse: str,
+    name: str,
+    min_replicas: int,
+    timeout: timedelta = TIMEOUT,
+    *,
+    has_async_quorum: bool = False,
+) -> Iterator[object]:
+    """Yield torchft's manager for the site `name` of the job at the address `lighthouse`."""
+    from torchft import Manager, ProcessGroupGloo
 
     store = dist.TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
     manager = Manager(
@@ -55,7 +76,7 @@ def join_torchft(
         model.load_state_dict,
         model.state_dict,
         min_replicas,
-        use_async_quorum=False,
+        use_async_quorum=has_async_quorum,
         timeout=timeout,
         quorum_timeout=timeout,
         rank=0,
@@ -66,10 +87,7 @@ def join_torchft(
         replica_id=name,
         hostname=socket.gethostname(),
     )
-    sgd = torch.optim.SGD(model.parameters(), *outer, nesterov=True)
-    overlap = {"fragment_sync_delay": delay, "fragment_update_alpha": 0.5 if delay else 0.0}
     try:
-        with DiLoCo(manager, [model], optimizer, sgd, every, pin_memory=False, use_bucketization=True, **overlap):
-            yield manager
+        yield manager
     finally:
         manager.shutdown(wait=False)

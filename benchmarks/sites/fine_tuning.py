@@ -193,7 +193,7 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
     for factor in () if options.rate else (2, 0.5):
         while get(recipe)["loss"] > get(neighbor := recipe._replace(rate=recipe.rate * factor))["loss"]:
             recipe = neighbor
-    kinds = list(SLOWNESS)[: None if task == "lora" else 2]
+    kinds = list(SLOWNESS)[: None if task == "lora" and not options.only_equal else 2]
     # The runs of a seed follow each other, because the machine's speed drifts.
     seeds = [{x: get(recipe._replace(seed=seed, sites=x)) for x in kinds} for seed in range(options.seeds)]
     rows = []
@@ -217,6 +217,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int)
     parser.add_argument("--rate", type=float, help="The learning rate, which is then not tuned.")
     parser.add_argument("--seeds", type=int, default=3, help="With 0, it only tunes, which needs no idle machine.")
+    parser.add_argument("--only-equal", action="store_true", help="Leave out the runs with a slow site.")
     parser.add_argument("--mbit", type=float, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
     options = parser.parse_args()

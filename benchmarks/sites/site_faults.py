@@ -4,6 +4,7 @@
     python benchmarks/sites/site_faults.py --faults 12     # on loopback, without cut links
     python benchmarks/sites/site_faults.py --rig --relay   # through the coordinator's relay
     python benchmarks/sites/site_faults.py --rig --relay --split-batches --faults 100
+    python benchmarks/sites/site_faults.py --rig --relay --exact --faults 100
 
 The faults are kills of a site or of all sites, freezes, links that fail for one site or for one pair, and kills and
 freezes of the coordinator. Through the relay, a site's only link is that to the coordinator, which fails in either
@@ -22,9 +23,13 @@ again from zero. The jobs 10 to 14 use the delay-corrected merge.
 With `--split-batches`, the jobs are runs of `fit` with AdamW, whose first site is three times as slow as the others.
 They are not replayed. Instead, the shares of sites that have trained on from a round must add up to the batch, and all
 sites must end with the same weights.
+
+With `--exact`, the jobs use `allreduce` with AdamW and clipping, and one torch optimizer replays them. The last is a
+run of `fit` with split batches, and is checked as those are.
 """
 
 import argparse
+import copy
 import json
 import mmap
 import os
@@ -76,6 +81,11 @@ class JobSpec:
     is_split: bool = False
 
     @property
+    def is_exact(self) -> bool:
+        """Whether each step is a round of gradients."""
+        return self.strategy.startswith("allreduce")
+
+    @property
     def delay(self) -> int:
         """The steps from the start of a round until it is applied."""
         return int(self.strategy.startswith("streaming"))
@@ -108,7 +118,11 @@ SPLIT_JOBS = tuple(
         (f"streaming-diloco --fragments 2 --delay 1 --every {EVERY}", 1),
     )
 )
-SPLIT_BATCH = 24
+EXACT_JOBS = (
+    *(JobSpec("allreduce", shards, min_replicas, 1.0, 0.0) for shards, min_replicas in ((1, 1), (1, 2), (0, 1))),
+    JobSpec("allreduce --compress fp4", 1, 2, 1.0, 0.0, is_split=True),
+)
+SPLIT_BATCH, CLIP_NORM, ADAM_RATE = 24, 1.0, 0.001
 
 
 def make_model() -> nn.Linear:
@@ -154,11 +168,13 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
         fit_site(spec, hosts, name, SplitWatch(shared, number, get_group, write))
         return
     optimizer, pointer = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.complete"
+    if spec.is_exact:
+        optimizer = torch.optim.AdamW(model.parameters(), ADAM_RATE)
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas, "examples_per_step": batch}
     options |= {} if spec.shards else {"deadline": 0.01}
-    options |= {} if spec.strategy == "auto" else {"every": EVERY}
+    options |= {} if spec.strategy == "auto" or spec.is_exact else {"every": EVERY}
     with anabranch.spread(model, optimizer, spec.strategy, **options) as replica:
-        if identity := resume(replica, pointer):
+        if identity := resume(replica, optimizer, pointer):
             is_common = torch.equal(read_weights(model), read_common(replica, model))
             write(
                 {"kind": "resume", "id": identity, "step": replica.steps, "time": time.time(), "is_common": is_common}
@@ -169,10 +185,14 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
             optimizer.zero_grad()
             (model(x) - y).square().mean().backward()
             shared.phases[number] = SYNCHRONIZING if (step + 1) % (EVERY >> spec.delay) == 0 else TRAINING
+            if spec.is_exact:
+                shared.phases[number] = SYNCHRONIZING
+                replica.average_gradients()
+                nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
             optimizer.step()
             shared.phases[number], shared.steps[number] = TRAINING, replica.steps
             time.sleep(pause)
-            if len(replica.membership_log) > logged:
+            if spec.is_exact or len(replica.membership_log) > logged:
                 logged = len(replica.membership_log)
                 position = get_group().membership.position  # A newcomer may be beyond the round of its last entry.
                 weights = read_common(replica, model)
@@ -186,7 +206,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
                 )
                 if position.round % 3 == 0 or is_first:
                     is_first = False
-                    save(replica, pointer, rank, position.history)
+                    save(replica, optimizer, pointer, rank, position.history)
 
 
 @dataclass
@@ -274,22 +294,27 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
     return lambda: groups[-1]
 
 
-def save(replica: anabranch.Spread, pointer: Path, rank: int, identity: int) -> None:
+def save(replica: anabranch.Spread, optimizer: torch.optim.Optimizer, pointer: Path, rank: int, identity: int) -> None:
     """Save the site's state after the round `identity` in the file `pointer`, for any number of processes."""
-    state = {name: x.full_tensor() if isinstance(x, DTensor) else x for name, x in replica.state_dict().items()}
+    state = replica.state_dict() | optimizer.state_dict()["state"].get(0, {})
+    state = {name: x.full_tensor() if isinstance(x, DTensor) else x for name, x in state.items()}
     if rank == 0:
         partial_path = pointer.with_suffix(f".{identity}.partial")
         safetensors.torch.save_file({name: x.clone() for name, x in state.items()}, partial_path)
         partial_path.replace(pointer)
 
 
-def resume(replica: anabranch.Spread, pointer: Path) -> int:
+def resume(replica: anabranch.Spread, optimizer: torch.optim.Optimizer, pointer: Path) -> int:
     """Offer the site's checkpoint to the job. Return the ID of the round that the site then holds, or 0 without one."""
     if not pointer.exists():
         return 0
     saved = safetensors.torch.load_file(pointer)
     state = replica.state_dict()
-    for name, x in state.items():
+    [weight] = optimizer.param_groups[0]["params"]
+    if "step" in saved:  # As in a user's loop, it is loaded even if the job is beyond it.
+        moments = {name: torch.zeros_like(weight) for name in ("exp_avg", "exp_avg_sq")}
+        optimizer.state[weight] = {"step": torch.zeros(()), **moments}
+    for name, x in (state | optimizer.state.get(weight, {})).items():
         is_sharded = isinstance(x, DTensor)
         x.copy_(distribute_tensor(saved[name], x.device_mesh, x.placements) if is_sharded else saved[name])
     replica.load_state_dict(state)
@@ -491,6 +516,24 @@ def replay_round(
     return ReplayState(sent + spec.delay, common, momentum, local, skipped)
 
 
+def replay_exact_steps(rounds: dict[int, dict[str, Any]]) -> dict[int, list[float]]:
+    """Return the projected weights after each of the `rounds`, from one model on the examples of its contributors."""
+    model = make_model()
+    states, projections = {0: (model, torch.optim.AdamW(model.parameters(), ADAM_RATE))}, {}
+    children = Counter(entry["parent"] for entry in rounds.values())
+    for entry in sorted(rounds.values(), key=lambda entry: entry["round"]):
+        state = states[entry["parent"]]
+        model, optimizer = states[entry["id"]] = copy.deepcopy(state) if children[entry["parent"]] > 1 else state
+        if batches := [make_batch(x, entry["step"] - 1, int(entry["work"][x][1])) for x in entry["contributors"]]:
+            x, y = map(torch.cat, zip(*batches, strict=True))
+            optimizer.zero_grad()
+            (model(x) - y).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+            optimizer.step()
+        projections[entry["id"]] = project(model.weight.detach())
+    return projections
+
+
 def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int, float | None]:
     """Return the problems in the sites' log, its number of rounds, and the largest relative error of the replay."""
     log = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
@@ -509,10 +552,16 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     ]
     if sum(entry["round"] == 1 for entry in rounds.values()) > 1:
         problems.append("The job has begun again from untrained weights.")
+    if spec.is_exact and any("weights differ" in str(entry["dropped"]) for entry in rounds.values()):
+        problems.append("A site has taken another step than the others.")
     if spec.is_split:
         return problems + check_shares(log, rounds), len(rounds), None
     if "bf16" in spec.strategy or spec.strategy == "auto":
         return problems, len(rounds), None
+    if spec.is_exact:
+        pairs = [(x, at) for key, at in replay_exact_steps(rounds).items() for x in projections[key]]
+        worst = max(float((x.new_tensor(at) - x).norm() / x.norm()) for x, at in pairs)
+        return problems + [f"The replay is off by {worst:.2g}."] * (worst > 1e-9), len(rounds), worst
     weights = make_model().weight.detach().flatten()
     states, worst = {0: ReplayState(0, weights, torch.zeros_like(weights), {}, {})}, 0.0
     for entry in sorted(rounds.values(), key=lambda entry: entry["round"]):  # A job that stops may repeat rounds.
@@ -551,16 +600,19 @@ def main() -> int:
     parser.add_argument("--faults", type=int, default=200, help="Faults over all jobs. Default: 200.")
     parser.add_argument("--jobs", type=int, nargs="+", choices=range(len(JOBS)), help="Default: all.")
     parser.add_argument("--split-batches", action="store_true", help=f"Run {len(SPLIT_JOBS)} jobs that split batches.")
+    parser.add_argument("--exact", action="store_true", help=f"Run {len(EXACT_JOBS)} jobs of allreduce, with --relay.")
     parser.add_argument("--relay", action="store_true", help="Send all traffic through the coordinator.")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="New directory for the logs. Default: none are kept.")
     options = parser.parse_args()
     os.environ[HEARTBEAT_SECONDS], faults, failed = str(TIMEOUT), Counter[str](), False
     torch.set_num_threads(1)
-    jobs = SPLIT_JOBS if options.split_batches else JOBS
+    if options.exact and not options.relay:
+        parser.error("Only the relay lets the sites of allreduce fail. Add --relay.")
+    jobs = EXACT_JOBS if options.exact else SPLIT_JOBS if options.split_batches else JOBS
     options.jobs = options.jobs or range(len(jobs))
     if max(options.jobs) >= len(jobs):
-        parser.error(f"With --split-batches, the jobs have the numbers 0 to {len(jobs) - 1}.")
+        parser.error(f"These jobs have the numbers 0 to {len(jobs) - 1}.")
     for number in options.jobs:
         spec, began = jobs[number], time.monotonic()
         out = options.out and options.out / str(number)

@@ -132,7 +132,7 @@ class Benchmark:
             if optimizer == "muon" or library not in _PEERS
         ]
         self.link, self._reference = Link(options.rig, options.mbit, options.delay_ms), Link(None, 20, 50)
-        if options.paced:
+        if options.paced and not options.batch_seconds:
             self.link, self._reference = (
                 x.scale(self.candidates[0].weights, PACE) for x in (self.link, self._reference)
             )
@@ -144,7 +144,7 @@ class Benchmark:
         run = Run(options.model, options.batch_size, library, VARIANTS[library][0], sites, optimizer, rate)
         run = replace(run, momentum=0.8, is_split=not options.add_batches, slowness=options.slowness)
         if options.paced:
-            run = replace(run, pace=SPLIT_PACE if run.is_split else PACE)
+            run = replace(run, pace=options.batch_seconds or (SPLIT_PACE if run.is_split else PACE))
         return complete_round(run, options.steps * (1.5 if optimizer == "adamw" and not run.is_split else 1))
 
     def _get(self, kind: str, run: Run, measure: Callable[[], Any]) -> Any:
@@ -298,6 +298,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="Do not tune, and take one seed.")
     parser.add_argument("--tune-only", action="store_true", help="Stop before the runs that need an idle machine.")
     parser.add_argument("--paced", action="store_true", help="Train a smaller model, whose steps sleep.")
+    parser.add_argument("--batch-seconds", type=float, help="Time of a paced batch. The link is then not scaled.")
     parser.add_argument("--slowness", type=float, default=1.0, help="Factor on the last site's paced steps.")
     parser.add_argument("--add-batches", action="store_true", help="Give each site a batch of its own.")
     parser.add_argument("--sites", type=int, nargs="+", help="Default: 2, or 2, 4 and 8 with --paced.")
@@ -322,7 +323,7 @@ def parse_options() -> argparse.Namespace:
         setattr(options, option, getattr(options, option) or value)
     if options.paced and options.libraries != [OURS]:
         parser.error("Only Anabranch can be paced. Remove --libraries.")
-    if options.slowness != 1 and not options.paced:
+    if (options.slowness != 1 or options.batch_seconds) and not options.paced:
         parser.error("Only a paced site can be slowed. Add --paced.")
     return options
 

@@ -349,3 +349,25 @@ def with_clock(add_round):
         return add_round(meter, commit, *clocks[meter])
 
     return add
+
+
+def make_adamw(module):
+    return torch.optim.AdamW(module.parameters(), 0.01)
+
+
+@pytest.mark.parametrize("optimizer", [{}, {"optimizer": make_adamw, "learning_rate": None}], ids=["named", "own"])
+def test_lone_site_of_auto_hands_its_optimizer_to_a_newcomer_and_keeps_its_result(optimizer, relay):
+    def let_b_join(step):
+        if step == 12:
+            futures.append(start(b.fit, relay, "b", dtype="float64", **optimizer))
+            with relay.watch() as hub:
+                wait_until(lambda: hub.job.candidates or futures[0].done())
+
+    recipe = RECIPE | optimizer | {"schedule": "cosine", "clip_norm": 0.5, "compress": "none"}
+    alone = Site().fit(relay, "a", strategy="averaging --every 1", **recipe)
+    futures, b = [], Site()
+    a = Site(after_step=let_b_join).fit(relay, "a", **recipe)
+    finish(futures)
+    assert len(b.examples[20]) == 11
+    assert torch.equal(flatten(a.result.model), flatten(b.result.model))
+    torch.testing.assert_close(flatten(a.result.model), flatten(alone.result.model))

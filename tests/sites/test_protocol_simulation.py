@@ -38,3 +38,10 @@ def test_seed_is_replayed_exactly_in_another_process():
     environment = os.environ | {"PYTHONHASHSEED": "1"}
     printed = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
     assert printed.splitlines()[:-1] == simulate(3)[1]
+
+
+@pytest.mark.parametrize("number", range(6))
+def test_sites_keep_all_rules_in_exact_steps(number):
+    problem, history, counts = simulate(seed := site_simulation.FIRST_EXACT_SEED + number)
+    assert not problem, describe_failure(seed, problem, history)
+    assert counts["exact rounds"] or counts["changes of method at a lone site"]

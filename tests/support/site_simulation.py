@@ -7,7 +7,8 @@
 
 A seed draws 2 to 8 sites, their sizes, speeds, links and options, and a few faults that may overlap. Then everything is
 repaired, and all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
-In every third seed, the sites split their batches.
+In every third seed, the sites split their batches. From seed 100,000 on, they begin with exact steps, and may
+then change to local ones.
 """
 
 import argparse
@@ -53,6 +54,8 @@ from anabranch.strategies.sync.job_steps import JobSteps
 RECOVERY_SECONDS = 150
 EVERY = 3
 JOB_BATCH = 24
+EXACT = 0.25  # the choice that stands for exact steps
+FIRST_EXACT_SEED = 100_000
 SHAPES = [torch.Size([2, 2]), torch.Size([5])]
 WHOLE = torch.arange(9)
 PIECE_BYTES = 64
@@ -100,7 +103,7 @@ class Trainer:
         self.site, self.rank, self.process = site, rank, process
         self.is_leaving = False
         self.must_hang, self.hangs_since, self.has_stepped = False, None, False
-        self.choice = 1.0  # the outer rate, which stands for the settings that `auto` changes
+        self.choice = EXACT if site.job.exact_steps else 1.0  # the outer rate, which stands for what `auto` changes
         self.layout = Layout(SHAPES, site.id, rank)
         self.positions = WHOLE[self.layout.find_indices(WHOLE) >= 0]
         self.steps, self.weights, self.membership = 0, torch.zeros(len(self.positions), dtype=torch.float64), None
@@ -187,6 +190,10 @@ class Trainer:
         return True
 
     def _export(self):
+        is_alone = len(self.membership.job.members) == 1 and self.position.sites <= 1
+        if self.choice == EXACT and self.site.job.exact_steps % 5 == 1 and self.membership.processes.any(is_alone):
+            self.choice = 1.0  # as `auto` does for a newcomer whose link seems slow
+            self.site.job.faults["changes of method at a lone site"] += 1
         padding = torch.zeros(40 * PIECE_BYTES if self.site.job.slow_hosts else 0, dtype=torch.uint8)
         tensors = {"weights": self.weights, "padding": padding, "choice": torch.tensor([self.choice])}
         return State(self.steps * EVERY, tensors, {"weights": self.layout.whole})
@@ -194,15 +201,18 @@ class Trainer:
     def _train(self):
         membership = self.membership
         while self.steps < self.site.job.limit:
+            # A user's loop takes every exact step, also one that it only follows.
+            takes_all = self.choice == EXACT and self.site.job.loads_late
+            membership.protocol.transfer.replays_slowly = takes_all
             due, taken = membership.enter(self._export) if membership.is_following else 0, 0
             for step in range(self.steps * EVERY, (self.steps + 1) * EVERY):
-                if step >= due:
+                if step >= due or takes_all:
                     self.process.block(seconds := self.site.pace / EVERY)
                     self._hang_if_due()
                     taken += 1
                     membership.report_step(step + 1, seconds)
                     due = membership.find_due_step()
-            self._run_round(REGULAR, taken / EVERY)
+            self._run_round(REGULAR, 0 if takes_all and membership.is_following else taken / EVERY)
             if self.steps % self.site.job.save_every == 0 or self.site.name not in self.site.job.disks:
                 self.save()
             if self.steps < self.site.job.limit:
@@ -247,6 +257,11 @@ class Trainer:
         arrival = Arrival((self.steps + 1) * EVERY, phase, 1, size, 1, share, batch, site.pace * batch / JOB_BATCH)
         # Every process has an opinion of its own, and the weights stay equal only if one of those holds for all.
         wanted = random.Random(f"{site.id} {self.rank} {self.steps // 3}").choice([0.5, 1.0, 2.0])
+        if is_exact := self.choice == EXACT and phase == REGULAR:
+            arrival = arrival._replace(
+                is_gradient=1, items=share and batch * (1 + (self.steps + ord(site.name[0])) % 4)
+            )
+            wanted = wanted if self.steps >= site.job.exact_steps + self.rank + ord(site.name[0]) % 3 else EXACT
         proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward, choice=json.dumps({"rate": wanted}))
         parts, weight = membership.finish_round(membership.start_round(proposal))
         if is_replayed := isinstance(parts, Replay):
@@ -256,13 +271,20 @@ class Trainer:
             membership.processes.join_copies(total)
         if phase == REGULAR:
             shares = {get_name(member): arrival.share for member, arrival in membership.last.arrivals.items()}
-            examples = {get_name(member): x.share * x.batch for member, x in membership.last.arrivals.items()}
+            examples = {
+                get_name(member): x.items or x.share * x.batch for member, x in membership.last.arrivals.items()
+            }
+            if any(x.is_gradient != is_exact for x in membership.last.arrivals.values()):
+                raise RuleBroken(f"{site.name} has mixed gradients and updates.")
+            weight = weight or 1  # An exact step without any examples changes nothing.
             mean = sum(n * make_update(name, self.steps) * shares[name] for name, n in examples.items())
             if not torch.allclose(total / weight, mean / (sum(examples.values()) or 1) * (self.positions + 1).double()):
                 raise RuleBroken(f"{site.name} has applied another mean than that of {shares}.")
             self.steps, self.weights = self.steps + 1, self.weights + self.choice * total / weight
             earlier, self.choice = self.choice, json.loads(membership.last.choice)["rate"]
             site.job.faults["new choices"] += earlier != self.choice
+            site.job.faults["exact rounds"] += is_exact
+            site.job.faults["changes of method"] += is_exact and self.choice != EXACT
             site.has_trained |= not is_replayed
             site.job.faults["rounds that were replayed" if is_replayed else "rounds that were cut short"] += share < 1
             site.job.referee.check_weights(self)
@@ -330,6 +352,7 @@ class SimulatedJob:
 
     def __init__(self, seed, on_write):
         self._on_write, self.splits = on_write, seed % 3 == 2
+        self.exact_steps = random.Random(f"exact {seed}").randint(1, 40) if seed >= FIRST_EXACT_SEED else 0
         rng = self.rng = random.Random(seed)
         self.world = World(random.Random(f"delays {seed}"))
         self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])
@@ -702,6 +725,7 @@ def main():
     parser.add_argument("--seed", type=int, help="Replay this seed, and print its whole history.")
     parser.add_argument("--first", type=int, default=0, help="The first seed.")
     parser.add_argument("--minutes", type=float, default=1)
+    parser.add_argument("--seeds", type=int, help="Stop after that many, if the minutes allow them.")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--revert", choices=REVERTS)
     parser.add_argument("--digest", type=int, metavar="SEEDS", help="Print a hash of each of that many seeds.")
@@ -718,7 +742,9 @@ def main():
         return bool(problem)
     began, seeds, failures, counts = time.monotonic(), 0, 0, Counter()
     with multiprocessing.Pool(options.processes, maxtasksperchild=200) as pool:
-        numbers = range(options.first, options.first + int(options.minutes * 600 * options.processes))
+        numbers = range(
+            options.first, options.first + (options.seeds or int(options.minutes * 600 * options.processes))
+        )
         for seed, problem, history, faults in pool.imap(partial(run_seed, options.revert), numbers):
             seeds, failures, counts = seeds + 1, failures + bool(problem), counts + faults
             if problem:

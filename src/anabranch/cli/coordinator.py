@@ -11,7 +11,7 @@ from datetime import timedelta
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import tyro
 
@@ -163,6 +163,13 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
         yield read_status
 
 
+def _describe_standing(site: dict[str, Any]) -> str:
+    """Return the state of a `site` of the status, unless it is a part of ordinary rounds."""
+    state: str = site["state"]
+    is_event = not site["is_member"] or site["is_stalled"] or state == "silent" or state.endswith("to join")
+    return state if is_event else ""
+
+
 def _watch(read_status: Callable[[], Status], stopped: threading.Event) -> None:
     """Print the sites whenever their situation changes, and now and then while they make progress."""
     last_situation: object = None
@@ -186,7 +193,10 @@ def _watch(read_status: Callable[[], Status], stopped: threading.Event) -> None:
             f"  {site['name']:<16} {step:<16} {site['state']}"
             for site, step in zip(status["sites"], steps, strict=True)
         ]
-        situation = [(site["name"], site["state"]) for site in status["sites"]], status["state"] == "finished"
+        situation = (
+            [(site["name"], _describe_standing(site)) for site in status["sites"]],
+            status["state"] == "finished",
+        )
         if situation != last_situation or (lines != last_lines and time.monotonic() - printed_at > _REPEAT_SECONDS):
             last_situation = situation
             last_lines = lines

@@ -69,6 +69,8 @@ _SPLIT_LEAST_WASTE = 0.02
 _SPLIT_WASTE_PER_STEP = 0.01  # of the period, for two sites
 _SPLIT_CHEAP_STEPS = 8  # Over the number of sites, this many steps of a period waste only half as much.
 _SPLIT_SIGN_WASTE = {"muon": 0.03}  # of one bit per value, beside the longer period that its residual amounts to
+# Whole runs on four and eight sites have wasted at least this many times the fit. That matters against exact steps.
+_WHOLE_RUN_WASTE = 2
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
 _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
@@ -327,6 +329,8 @@ def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None
     # A plan leaves this out, since it has a law for the size of the batch.
     if conditions.optimizer in _PLAIN_ADAMS and not conditions.is_split:
         waste += _ADAM_BATCH_WASTE * math.sqrt(_compute_shortness(conditions))
+    if conditions.may_be_exact and conditions.sites > 2 and not choice.is_exact:
+        waste *= _WHOLE_RUN_WASTE
     fewer_steps = worth / (1 + (worth - 1) * waste)
     return fewer_steps * conditions.step_seconds / predict_step_seconds(conditions, choice)
 
