@@ -155,6 +155,17 @@ def has_newly_loaded_state(optimizer: Optimizer) -> bool:
     return not is_known and keys[0] != "params" == keys[-1] and any(state.get("step", 1) for state in states)
 
 
+def _find_instances(kind: type) -> list[Any]:
+    """Return the live instances of `kind` and of its subclasses.
+
+    `gc.get_objects` would also touch objects that another thread is destroying, and so corrupt the memory.
+    """
+    kinds = [kind]
+    for each in kinds:
+        kinds += each.__subclasses__()
+    return [x for x in gc.get_referrers(*kinds) if type(x) in kinds]
+
+
 def check_module(module: nn.Module) -> None:
     """Raise a `UsageError` if `module` is a TorchScript module, uses FSDP1 or has uninitialized parameters."""
     if isinstance(module, torch.jit.ScriptModule):
@@ -212,10 +223,8 @@ class NoSyncHook:
             self._disable_sync(part)
             self._disable_replicate(part)
         if is_compiler_loaded() and next(module.parameters(), None) is not None:
-            # Code that was compiled earlier does not call new hooks, so look for a wrapper now. The class has an
-            # abstract base, which would make `issubclass` take twice as long. A class that another thread is just
-            # creating has no `__mro__`.
-            for wrapper in [x for x in gc.get_objects() if DistributedDataParallel in (type(x).__mro__ or ())]:
+            # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
+            for wrapper in _find_instances(DistributedDataParallel):
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):
                     self._disable_sync(wrapper)
 
