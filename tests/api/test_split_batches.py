@@ -362,12 +362,46 @@ def test_lone_site_of_auto_hands_its_optimizer_to_a_newcomer_and_keeps_its_resul
             futures.append(start(b.fit, relay, "b", dtype="float64", **optimizer))
             with relay.watch() as hub:
                 wait_until(lambda: hub.job.candidates or futures[0].done())
+        if step > 12 and not b.examples:
+            time.sleep(0.2)
 
     recipe = RECIPE | optimizer | {"schedule": "cosine", "clip_norm": 0.5, "compress": "none"}
     alone = Site().fit(relay, "a", strategy="averaging --every 1", **recipe)
     futures, b = [], Site()
     a = Site(after_step=let_b_join).fit(relay, "a", **recipe)
     finish(futures)
-    assert len(b.examples[20]) == 11
+    assert len(b.examples[29]) == 11
     assert torch.equal(flatten(a.result.model), flatten(b.result.model))
     torch.testing.assert_close(flatten(a.result.model), flatten(alone.result.model))
+
+
+class Tagger(nn.Embedding):
+    def __init__(self):
+        super().__init__(20, 4, _weight=NOISE[:20].clone())
+
+    def forward(self, tokens):
+        LOCAL.site.microbatches[:] = [tokens]
+        return super().forward(tokens).transpose(1, 2)
+
+
+@pytest.mark.parametrize("slowness", [(1, 1), (1, 2, 6)])
+def test_exact_steps_on_sequences_of_unequal_lengths_give_the_weights_of_one_site(slowness, relay):
+    def fit(name, slowness=1, **options):
+        LOCAL.site = Site(lambda _: slowness)
+        options |= {"join": relay.address, "split_batches": True, **relay.invite_by_file(name)}
+        result = anabranch.fit(
+            Tagger(), data, test=data, loss=nn.CrossEntropyLoss(), progress=False, **recipe | options
+        )
+        return flatten(result.model)
+
+    tokens = torch.randint(20, (90, 8), generator=torch.Generator().manual_seed(0))
+    data = tokens, (tokens.roll(1) % 4).masked_fill(torch.arange(8) > torch.arange(90)[:, None] % 8, -100)
+    recipe = RECIPE | {"clip_norm": 0.1, "strategy": "allreduce"}
+    alone = fit("0", strategy="averaging --every 30")
+    futures = []
+    for number, each in enumerate(slowness):
+        futures.append(start(fit, str(number), each, start_sites=len(slowness)))
+        with relay.watch() as hub:
+            wait_until(lambda: hub.job.members or futures[0].done())
+    for future in futures:
+        torch.testing.assert_close(future.result(scale_timeout(60)), alone)

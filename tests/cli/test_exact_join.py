@@ -1,6 +1,5 @@
 """`anabranch train --strategy allreduce` on sites that meet at a relay."""
 
-import json
 from contextlib import ExitStack
 
 import pytest
@@ -15,18 +14,15 @@ from anabranch.training.run_directory import RunDirectory
 
 pytestmark = pytest.mark.processes
 
-RECIPE = (
-    "--model transformer:layers=1,hidden=16,heads=2,vocabulary=256,sequence_length=48 --optimizer adamw --lr 0.01 "
-    "--clip-norm 0.5 --batch-size 12 --split-batches"
-)
+RECIPE = "--optimizer adamw --lr 0.01 --clip-norm 0.5 --batch-size 12 --split-batches"
+COMMON = "book.txt --model gpt:layers=1,width=16,heads=2,context=16 --dtype float64 --threads 1"
 SHARDED = "--parallelism fsdp --model-parallel 2"
 
 
 @pytest.fixture
 def start(tmp_path):
-    """A function that starts a site on answers of unequal lengths, and returns a function that awaits its weights."""
-    rows = [{"prompt": f"Count {n}:", "completion": " boat" * (1 + n % 7)} for n in range(90)]
-    (tmp_path / "pairs.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    """A function that starts a site, and returns a function that awaits its weights."""
+    (tmp_path / "book.txt").write_text("".join(f"Boat {n} passes the mill.\n" for n in range(80)))
     with ExitStack() as stack:
         launcher = Launcher(tmp_path, stack)
         relays = {}
@@ -36,9 +32,7 @@ def start(tmp_path):
                 relays[job] = RelayCoordinator(tmp_path)
                 stack.callback(relays[job].stop)
             run = f"{job}-{name}"
-            command = (
-                f"train pairs.jsonl --dtype float64 --threads 1 --out {run} --join {relays[job].address} {options}"
-            )
+            command = f"train {COMMON} --out {run} --join {relays[job].address} {options}"
             token = relays[job].invite_by_file(name)["token_file"]
             process = launcher.start(
                 run, *command.split(), "--token-file", str(token), processes=1 + (SHARDED in options)

@@ -145,8 +145,8 @@ def spread(
         survive: Whether to continue without ranks that fail. It needs torch.distributed.
         store: The coordinator at which separately started sites meet: "https://HOST:PORT" for one with keys, which
             relays all traffic, or else "HOST:PORT" or a torch.distributed store. A site is the ranks that shard the
-            module, or those of `process_group` or of a DDP wrapper, or else this process. "allreduce" takes exactly
-            `min_sites` sites, ends if one fails, and cannot be relayed.
+            module, or those of `process_group` or of a DDP wrapper, or else this process. Without a relay,
+            "allreduce" takes exactly `min_sites` sites, and ends if one fails.
         join: Another name of `store`, as in `fit` and `anabranch train`.
         token: This site's token from `anabranch invite`, for an https:// address. If it holds that address, `store` may
             be left out. Default: the environment variable ANABRANCH_TOKEN.

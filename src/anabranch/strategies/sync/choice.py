@@ -277,7 +277,8 @@ def _compute_shortness(conditions: Conditions) -> float:
 def predict_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
     if choice.is_exact:
-        return 0.0 if choice.compress == NONE else _EXACT_CODEC_LOSS / max(1, conditions.sites - 1)
+        is_fine = _count_bytes_per_value(choice.compress) >= 1
+        return 0.0 if is_fine else _EXACT_CODEC_LOSS / max(1, conditions.sites - 1)
     period = choice.every
     waste = _predict_delay_waste(conditions, choice)
     is_coarse = _count_bytes_per_value(choice.compress) < 0.5

@@ -67,8 +67,9 @@ class Closing:
         proposal = self._statistics.add_to(Proposal(arrival, 0, sums, share), holders, self._weight)
         outcome, _ = membership.finish_round(membership.start_round(proposal))
         result, corrections = self._statistics.take_from(outcome)
-        for tensors in (fragments, local_fragments):
-            apply_corrections(tensors, corrections, membership.processes)
+        apply_corrections(fragments, corrections, membership.processes)
+        if fragments[0] is not weights:  # Under allreduce, a second correction would undo the first.
+            apply_corrections(local_fragments, corrections, membership.processes)
         if flat:
             flat.push()
         self._apply(result)

@@ -346,9 +346,12 @@ class ElasticGroup:
         """Run the round of an exact step. Return whether the site's `own` gradient is now a mean, and all notes."""
         notes = NotesExchange(own.notes, self._parameters, self._holders_of_buffers)
         self._exact = (own, notes)
+        mean = SiteMean(
+            self, own.gradient, self._spans[0], codec, 1, is_prompt=True, residual=residual, is_gradient=True
+        )
         try:
             with self._work.counting():
-                SiteMean(self, own.gradient, self._spans[0], codec, 1, is_prompt=True, residual=residual)(own.gradient)
+                mean(own.gradient)
         finally:
             self._exact = None
         last = self.membership.last

@@ -89,6 +89,7 @@ class SiteMean:
 
     The input is like `like`, and covers this process's part of `span` in the flat weights. `weight` is the site's.
     If it `is_prompt`, it has the arithmetic of `make_prompt_mean`. It updates a given `residual` in place.
+    An input that `is_gradient` keeps its bits at a lone site, although its weight is not 1.
 
     Attributes:
         error: This site's compression residual [P] in host memory, or empty without a codec.
@@ -104,7 +105,9 @@ class SiteMean:
         *,
         is_prompt: bool = False,
         residual: Tensor | None = None,
+        is_gradient: bool = False,
     ) -> None:
+        self._is_gradient = is_gradient
         self._is_prompt = is_prompt
         self._group = group
         self._span = span
@@ -127,6 +130,8 @@ class SiteMean:
         staged = _Staged(x)
 
         def exchange(mesh: Mesh | None, weight: float) -> list[_Part]:
+            if self._is_gradient and not (mesh or is_sending):
+                return []
             # A newcomer can catch up only if the mean itself is compressed.
             is_prompt = bool(self._is_prompt and mesh and len(mesh.sites) == 2 and not mesh.has_followers)
             keeps_messages = is_sending and not is_prompt
@@ -147,7 +152,7 @@ class SiteMean:
         staged, pending = self._pending
         self._pending = None
         outcome, weight = self._group.finish_round(pending)
-        if not weight:  # An exact step is skipped, so the residual has yet to be applied.
+        if not (weight and outcome):  # An exact step is skipped, or has only this site.
             return
         x = staged.wait() if isinstance(outcome, Replay) else staged.host
         parts: list[_Part] = outcome

@@ -220,7 +220,7 @@ class _Processes:
     min_replicas: Annotated[int | None, tyro.conf.arg(name="min_sites", metavar="N")] = option(
         None, least=1, resumable=True
     )
-    """Number of sites below which the job saves and waits, for --join. Default: 1. allreduce takes exactly as many.
+    """Number of sites below which the job saves and waits, for --join. Default: 1. Direct allreduce takes no more.
     Alias: --min-replicas."""
     start_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites for which the job waits at its start, for --join. It then continues with --min-sites."""

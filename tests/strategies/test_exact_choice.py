@@ -1,0 +1,49 @@
+"""The rule by which `auto` chooses between exact and local steps."""
+
+import pytest
+
+from anabranch.sites.log.verdicts import Arrival, weigh_updates
+from anabranch.strategies.sync.choice import Conditions, choose, choose_trial
+from anabranch.strategies.sync.tuner import Review, Sample
+
+HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
+DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
+
+
+@pytest.mark.parametrize(
+    ("changes", "given", "expected"),
+    [
+        ({}, {}, "allreduce --compress none"),
+        ({}, {"compress": "int8"}, "allreduce --compress int8"),
+        (DISTANT | {"sites": 8}, {}, "allreduce --compress fp4"),
+        (DISTANT | {"weights": 10**8}, {}, "streaming"),
+        (DISTANT | {"weights": 10**8, "must_be_exact": True, "is_split": False}, {}, "allreduce --compress fp4"),
+        ({"is_split": False}, {}, "streaming"),
+        ({"may_be_exact": False}, {}, "streaming"),
+        ({}, {"every": 4}, "streaming"),
+        ({}, {"compress": "1bit"}, "streaming"),
+    ],
+)
+def test_exact_steps_are_chosen_if_they_are_cheap_or_needed(changes, given, expected):
+    assert choose(HOUSE._replace(**changes), given).flags.startswith(expected)
+
+
+def test_large_model_does_not_measure_a_distant_link_with_exact_steps():
+    assert choose_trial(HOUSE, {}).compress == "none"
+    assert choose_trial(HOUSE._replace(**DISTANT), {}).compress == "fp4"
+    assert choose_trial(HOUSE._replace(**DISTANT, weights=10**9), {}) is None
+
+
+@pytest.mark.parametrize(("slow_rounds", "stays_exact"), [(8, True), (60, False)])
+def test_only_a_lasting_disturbance_ends_exact_steps(slow_rounds, stays_exact):
+    review, choice = Review(HOUSE, {}), choose(HOUSE)
+    for latency in ([0.01] * 30 + [0.3] * slow_rounds) * 5:
+        if choice.is_exact:
+            choice = review.add(Sample(1.5, latency, 1e8), choice) or choice
+    assert choice.is_exact == stays_exact
+
+
+@pytest.mark.parametrize(("norm", "weight"), [(300, 7), (1e9, 0)])
+def test_spike_counts_but_a_gradient_out_of_all_proportion_does_not(norm, weight):
+    arrivals = [Arrival(5, 0, 1, size, items=items, is_gradient=1) for size, items in ((1, 20), (norm, 7))]
+    assert weigh_updates(arrivals, 1.0) == [20, weight]
