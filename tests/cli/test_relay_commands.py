@@ -68,7 +68,7 @@ def test_mistake_is_explained_and_creates_nothing(command, message, capsys, tmp_
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--strategy allreduce --min-replicas 2", "allreduce cannot run through the relay"),
+        ("--model mlp --strategy allreduce --overlap", "Remove --overlap"),
         ("--strategy diloco --every 4 --site west", "named west, but its token is for east"),
         ("--strategy diloco --every 4 --token TOKEN", "--token"),
         ("--strategy diloco --every 4 --site TOKEN", "its token is for east"),

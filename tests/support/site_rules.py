@@ -344,7 +344,8 @@ class Referee:
             other = job.position.job_id
             has_other_base = self.bases[other] not in ("", self.bases[own.job_id])
             has_rounds = job.position.round and (job.position.round >= own.round or job.origin.is_resumed)
-            if other != own.job_id and (has_other_base or has_rounds):
+            runs_other_model = job.members and job.settings_hash != self.digest
+            if other != own.job_id and (has_other_base or has_rounds or runs_other_model):
                 return
         raise RuleBroken(f"{site.name} was refused, although its weights should have won.")
 

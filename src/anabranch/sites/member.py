@@ -664,6 +664,8 @@ class Membership:
             # If another process has missed the outcome, the site must do without it.
             if isinstance(outcome, Received):
                 must_repeat = flags.has_other_outcome or self.protocol.transfer.has_lost(outcome)
+            elif isinstance(outcome, Job) and self.job and self.settings.site not in self.job.members:
+                must_repeat = True  # The site has been dropped since, and only all its processes can enter again.
             else:
                 must_repeat = is_done and flags.is_outside
             if must_repeat:
