@@ -64,6 +64,9 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Install without MPI
-        run: pip install -c constraints.txt -e . hypothesis pytest pytest-split pytest-timeout pytest-xdist
+        run: pip install -c constraints.txt -e . hypothesis jsonschema pytest pytest-split pytest-timeout pytest-xdist
       - name: Run the portable tests
         run: pytest -m "" tests/test_portability.py tests/utils/test_platforms.py
+      - name: Run the fast tests of the core
+        run: .ci/windows --native
+        shell: bash

@@ -10,6 +10,7 @@ import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
 from anabranch.utils.global_state import exclusive
+from anabranch.utils.portable import DeviceGenerator, is_portable
 
 _UINT64 = 1 << 64
 _CPU = torch.device("cpu")
@@ -42,11 +43,13 @@ def numpy_generator(*parts: int) -> np.random.Generator:
     return np.random.Generator(np.random.SFC64(derive_seed(*parts)))
 
 
-def global_generators(device: torch.device) -> list[torch.Generator]:
+def global_generators(device: torch.device) -> list[torch.Generator | DeviceGenerator]:
     """Return torch's global RNGs for code that runs on `device`: the CPU generator, plus the device's if it has one."""
     if device.type in ("cpu", "meta"):
         return [torch.default_generator]
-    generators = getattr(torch.get_device_module(device), "default_generators", None)  # MPS has no such list
+    if is_portable(device):
+        return [torch.default_generator, DeviceGenerator(device)]
+    generators = getattr(torch.get_device_module(device), "default_generators", None)
     return [torch.default_generator, generators[device.index]] if generators else [torch.default_generator]
 
 

@@ -329,6 +329,42 @@ def layouts():
         return {"offsets": offsets, "lstm": addresses == [p.data_ptr() for p in model[2].parameters()]}
 
 
+def site_costs():
+    """Return each step's counts and the weights of a lone site of auto, on a GPU that is short of memory or not."""
+
+    def train(dtype, strategy, free, **options):
+        gc.collect()
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(16))).to("cuda", dtype)
+        size, loader = sum(p.nbytes for p in model.parameters()), torch.utils.data.DataLoader(torch.randn(8, 256), 2)
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        torch.cuda.empty_cache()
+        torch.cuda.mem_get_info = lambda _: (free * size, 0)
+        take_counts(size)
+        steps = []
+        with anabranch.spread(model, optimizer, strategy, join=dist.HashStore(), steps=12, **options) as replica:
+            for x in replica.batches(loader):
+                optimizer.zero_grad()
+                (model(x.to("cuda", dtype)) - 1).square().mean().backward()
+                optimizer.step()
+                if replica.steps == 10:
+                    with replica.synchronized():
+                        replica.state_dict()
+                steps.append(take_counts(size))
+        return {"steps": [*steps, take_counts(size)], "weights": flatten(model)[::1000].tolist()}
+
+    local = "auto --every 16 --fragments 4 --delay 1 --outer-learning-rate 0.5"
+    return {
+        str(dtype).removeprefix("torch."): {
+            "plain": measure("plain", dtype)["steps"],
+            "host": train(dtype, local, 10),
+            "exact": train(dtype, "auto", 10, split_batches=True),
+            "gpu": train(dtype, local, 1000),
+        }
+        for dtype in (torch.float32, torch.bfloat16)
+    }
+
+
 def joining_site():
     """Run as the site RANK of a job in which site 1 dies in its second round, and site 2 then joins."""
     store, model = os.environ["COORDINATOR"], nn.Linear(1000, 5000).to("cuda")

@@ -216,6 +216,7 @@ def test_doctor_compares_with_ddp_and_fsdp(tmp_path):
     paths = f"{tmp_path}{os.pathsep}{make_environment()['PYTHONPATH']}"
     output = " ".join(launch(4, "emulator/emulated_anabranch.py", "doctor", "--width", "256", PYTHONPATH=paths).split())
     assert "with FSDP, Muon and int8" in output
+    assert "Loops on cuda and cpu have trained with spread, auto and split batches, and end equal" in output
     assert "from that of two unsharded sites on the CPU" in output
     assert all(words in output for words in ("NCCL", "equals DDP", "on FSDP2", "MB with DDP", "No problems"))
 
@@ -257,3 +258,20 @@ def test_waits_and_copies_of_a_round_do_not_grow_with_the_parameters(tmp_path):
     few, many = run_scenarios(tmp_path, 3, ["unequal_rounds"])["unequal_rounds"]
     assert few["waits"] == many["waits"]
     assert few["copies"] == many["copies"] == 2
+
+
+def test_auto_keeps_its_state_on_the_host_if_the_gpu_is_short_of_memory(tmp_path):
+    for runs in run_scenarios(tmp_path, 1, ["site_costs"])["site_costs"].values():
+        host, exact, gpu = (max(step["peak"] for step in runs[name]["steps"]) for name in ("host", "exact", "gpu"))
+        assert max(host, exact) <= 1.25 * runs["plain"]["peak"] < gpu
+        copied = [step["copied"] for step in runs["host"]["steps"][1:9]]
+        assert copied == pytest.approx([0, 0, 0.25, 0.5] * 2, abs=0.01)
+        assert runs["host"]["weights"] == pytest.approx(runs["gpu"]["weights"], abs=1e-3)
+
+
+@pytest.mark.parametrize(("options", "dtype"), [([], "bf16-mixed"), (["--dtype", "float32"], "float32")])
+def test_new_site_on_a_gpu_chooses_its_precision(options, dtype, tmp_path):
+    coordinator = Coordinator()
+    site = f"train --model mlp --max-steps 4 --device auto --join {coordinator.address} --site a --out {tmp_path}/a"
+    launch(1, "emulator/emulated_anabranch.py", *site.split(), *options)
+    assert f'dtype = "{dtype}"' in (tmp_path / "a" / "config.toml").read_text()

@@ -612,7 +612,7 @@ def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
         ("diloco", {"store": "127.0.0.1:1", "site": "a b"}, "letters, digits"),
         ("diloco", {"store": "127.0.0.1:1", "min_replicas": 0}, "at least 1"),
         ("diloco", {"store": "127.0.0.1:1", "backend": "mpi"}, "Remove backend"),
-        ("allreduce", {"store": "https://127.0.0.1:1", "min_replicas": 2}, "cannot run through the relay"),
+        ("allreduce", {"store": "https://127.0.0.1:1", "overlap": True}, "sends after the backward pass"),
         ("diloco", {"store": "https://127.0.0.1:1"}, "needs a token.*ANABRANCH_TOKEN"),
         ("diloco", {"store": "http://127.0.0.1:1"}, "https://HOST:PORT, HOST:PORT"),
         ("diloco", {"store": "127.0.0.1:1", "token": "any"}, "neither authenticated nor encrypted. Add https://"),

@@ -313,7 +313,7 @@ def fit(
         matmul: Matmul backend on the CPU: "tiled" (built in, skips zeros), "torch", "onednn", "openblas", or "plain",
             which is bitwise identical to a plain PyTorch loop. The default, "auto", is "plain" for small runs and the
             fastest backend otherwise.
-        device: "cpu", "cuda" (one GPU per process) or "auto" ("cuda" if a GPU is available). The module is moved to the
+        device: "cpu", "cuda" (one GPU per process), "mps", "xpu" or "auto" (any usable GPU). The module is moved to the
             device for training and moved back afterwards. If the module is already on a GPU, or you have selected one,
             that GPU is used.
         threads: Number of threads per process. Default: chosen from the cores available to the process.

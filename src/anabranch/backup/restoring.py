@@ -1,6 +1,5 @@
 """The start of a run that has backups: the checks of its address, the choice of a backup, and its download."""
 
-import shutil
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -16,7 +15,7 @@ from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.formatting import format_bytes
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import rename, try_lock
+from anabranch.utils.platforms import delete_tree, rename, try_lock
 from anabranch.utils.status import announce
 
 T = TypeVar("T")
@@ -160,7 +159,7 @@ def restore(
             check(manifest)
             publisher = bucket.list_backups().last_publisher
             for stale in directory.glob(".download-*") if is_locked else ():
-                shutil.rmtree(stale, ignore_errors=True)
+                delete_tree(stale, ignore_errors=True)
             names = [name for name in manifest.files if step is None or name.startswith("checkpoint")]
             with tempfile.TemporaryDirectory(prefix=".download-", dir=directory) as staging:
                 download_files(bucket, manifest, names, Path(staging))

@@ -23,7 +23,7 @@ from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.output import has_timestamps, print_line, print_wrapped, stamping_logs
-from anabranch.utils.platforms import raise_open_file_limit
+from anabranch.utils.platforms import IS_WINDOWS, raise_open_file_limit
 
 DESCRIPTION = """\
 With --keys, the coordinator relays all traffic over one TLS port, and sites connect only outward, each with a token
@@ -124,6 +124,9 @@ def _host_relay(listener: socket.socket, folder: str) -> Iterator[Callable[[], S
 @contextmanager
 def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     """Serve `listener` as a torch store, and yield a function that returns the job's status and publishes it."""
+    if IS_WINDOWS:
+        listener.close()
+        raise UsageError("On Windows, a coordinator needs keys. Add --keys keys, and invite each site with those.")
     from torch.distributed import TCPStore
 
     from anabranch.sites.log.job import Job

@@ -121,7 +121,7 @@ def _check_ranks(options: Arguments, console: Console) -> int:
 def _check_sites(console: Console) -> list[Finding]:
     from anabranch.cli.diagnostics.sites_check import iter_findings
 
-    console.print(f"anabranch {__version__}: training two sites, twice (about a minute) …")
+    console.print(f"anabranch {__version__}: training two sites, three times (about a minute) …")
     results = []
     for finding in iter_findings():
         _print_findings([finding], console)

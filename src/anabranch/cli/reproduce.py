@@ -1,7 +1,6 @@
 """`anabranch reproduce`: rerun a paper's experiment and show the results next to the published numbers."""
 
 import dataclasses
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
@@ -21,7 +20,7 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.files import make_folder
-from anabranch.utils.formatting import wrap_lines
+from anabranch.utils.formatting import shell_quote, wrap_lines
 from anabranch.utils.launch_info import count_mpi_ranks
 from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import get_terminal_width, print_line, print_lines, print_wrapped
@@ -171,7 +170,7 @@ def _format_resume_hint(options: Arguments, folder: Path) -> str:
     words += ["--repeats", str(options.repeats)] if options.repeats else []
     words += ["--backend", options.world] if options.world != "auto" else []
     words += ["--dtype", options.dtype] if options.dtype else []
-    return f"Stopped. Finished runs are kept. Resume with  {shlex.join([*words, '--out', str(folder)])}"
+    return f"Stopped. Finished runs are kept. Resume with  {' '.join(map(shell_quote, [*words, '--out', str(folder)]))}"
 
 
 def _print_tables(findings: Findings) -> None:

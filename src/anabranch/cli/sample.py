@@ -36,7 +36,7 @@ from anabranch.utils.command_line import parse_options
 from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, reporting_replaced
-from anabranch.utils.output import print_line
+from anabranch.utils.output import print_line, write_data_as_utf8
 
 DESCRIPTION = """\
 A language model continues --prompt. A DBN runs block Gibbs sampling in the top RBM from random states, then one pass
@@ -175,6 +175,7 @@ def _sample_text(options: Arguments, trained: TrainedRun) -> None:
         rng=generator(_CHAINS, options.seed),
     )
     text = "\n---\n".join(texts)
+    write_data_as_utf8()
     for line in text.replace("\r\n", "\n").expandtabs().split("\n"):
         print_line(line)
     if out is not None:

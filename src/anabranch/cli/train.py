@@ -17,6 +17,7 @@ from anabranch.simulation.split_search import broadcast_plan, get_plan_options
 from anabranch.strategies.registry.catalogue import find
 from anabranch.training.backup import choose_run_path, locate_backups, restoring_run
 from anabranch.training.config.arguments import TrainArguments, as_config, list_named_options, parse
+from anabranch.training.device import uses_cuda
 from anabranch.training.launch import (
     check_restarts,
     find_run_to_resume,
@@ -91,6 +92,9 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
     if config.parallel.world == "mpi":
         reject_torchrun(shlex.join(["anabranch", "train", *arguments]))
     is_backend_set, config = config.parallel.world != "auto", resolve_backend(config)
+    is_new_site = resumed is None and config.parallel.join is not None
+    if is_new_site and "dtype" not in list_named_options(arguments, options) and uses_cuda(config.training.device):
+        config = config.with_options(dtype="auto")
     if options.wait_for_job and config.parallel.join is None:
         raise UsageError("--wait-for-job has no effect without --join. Pass both or neither.")
     if not is_backend_set and config.parallel.world not in PROCESS_BACKENDS:

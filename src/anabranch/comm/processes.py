@@ -23,7 +23,7 @@ from anabranch.errors import (
     UsageError,
     flag,
 )
-from anabranch.utils.launch_info import check_process_backends
+from anabranch.utils.launch_info import check_process_backends, count_process_group_ranks, count_torchrun_ranks
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -107,7 +107,8 @@ def open_session(
     The other ranks raise the same error class if it is in `_SHARED_ERRORS`, and RankFailed otherwise. `user_group`
     limits a "torch" session to the ranks of that process group, and `timeout` limits each of its waits, in seconds.
     """
-    check_process_backends()
+    if backend != "torch" or max(count_process_group_ranks(), count_torchrun_ranks()) > 1:
+        check_process_backends()
     implementation = load_backend(backend)
     with sharing_errors(implementation.session(user_group, timeout), implementation) as comm:
         yield comm

@@ -16,7 +16,7 @@ from anabranch.objectives import Precision
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.platforms import SIGKILL, quote_argument
+from anabranch.utils.platforms import SIGKILL, delete_file, quote_argument
 
 RESULT = "result.json"
 STDERR_FILE = "said.txt"
@@ -118,7 +118,7 @@ def start_cell(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) ->
     """
     cell_directory = folder / cell.name
     make_folder(cell_directory)
-    (cell_directory / FAILURE).unlink(missing_ok=True)  # An earlier attempt may have left this file.
+    delete_file(cell_directory / FAILURE, missing_ok=True)  # An earlier attempt may have left this file.
     run = RunDirectory(cell_directory / "run")
     resumes = cell.arguments[0] == "train" and run.config.exists()
     # All options are passed on resume too, so that a stored run with different options is rejected.
@@ -154,7 +154,7 @@ def finalize_cell(
         else replace(_read_outcome(cell_directory / "run", seconds), others=others)
     )
     save_outcome(cell, folder, outcome)
-    (cell_directory / ELAPSED_FILE).unlink(missing_ok=True)
+    delete_file(cell_directory / ELAPSED_FILE, missing_ok=True)
     return outcome
 
 

@@ -15,6 +15,8 @@ from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from anabranch.utils.portable import choose_sum_dtype
+
 # GradScaler
 
 FUSED_FLAG = "_step_supports_amp_scaling"
@@ -23,7 +25,7 @@ FUSED_FLAG = "_step_supports_amp_scaling"
 
 def get_inverse_scale(scaler: Any) -> Tensor:
     """Return the factor by which `scaler` unscales gradients. The public `get_scale` waits for the device."""
-    inverse: Tensor = scaler._scale.double().reciprocal().float()
+    inverse: Tensor = scaler._scale.to(choose_sum_dtype(scaler._scale)).reciprocal().float()
     return inverse
 
 

@@ -1,9 +1,10 @@
 """Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import reduce
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import TypeVar
 
 import torch
@@ -11,8 +12,14 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from anabranch.errors import UsageError
-from anabranch.utils.copy_on_write import get_address, is_copy_on_write
+from anabranch.utils.copy_on_write import get_address, get_writable_address, is_copy_on_write
+from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import get_storage_id, is_dtensor, to_local
+
+DEVICE_MAP_REMEDY = (
+    "Load it with device_map={'': 0}, in 4 bits if it is too large. For several GPUs, start a site or a rank for each, "
+    "or use fully_shard."
+)
 
 _ALIGNMENT = 16  # bytes
 
@@ -116,6 +123,8 @@ class FlatParameters:
         is_sharded: Whether any parameter is a DTensor.
         is_separate: Whether no parameter is a view of `weights`, because they are sharded or on another device.
         frozen: Indices of the parameters that were frozen after construction, as detected by `pull`.
+        is_outdated: Whether separate parameters may be newer than `weights`. Until the next `pull` of the values,
+            `push` then does nothing, and only `using` copies.
     """
 
     def __init__(
@@ -128,14 +137,13 @@ class FlatParameters:
         on_host: bool = False,
     ) -> None:
         self.parameters = parameters = list(parameters)
-        for device in {p.device for p in parameters}:
-            check_device(device)
         dtype = _flat_dtype(parameters, master=master and not (keeps_half and len({p.dtype for p in parameters}) == 1))
         self.is_sharded = any(map(is_dtensor, parameters))
         self.is_separate, self._device = self.is_sharded or on_host, to_local(parameters[0]).device
         aliases = find_aliases([to_local(p) for p in parameters])
         self.aliases = [] if self.is_separate else aliases  # those that must be restored after moving a parameter
         self.frozen: set[int] = set()
+        self.is_outdated = False
         self._trainable = [p.requires_grad for p in parameters]
         self._dtypes = [p.dtype for p in parameters]
         self._aliased = {alias.index for alias in aliases}
@@ -155,7 +163,7 @@ class FlatParameters:
         self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.
         self._views = [with_own_storage(part) for part in self.parts] if master else self.parts
-        self._addresses = [part.data_ptr() for part in self.parts]
+        self._addresses = [get_writable_address(part) for part in self.parts]
         if existing is None:
             for index, (parameter, part) in enumerate(zip(parameters, self.parts, strict=True)):
                 part.copy_(to_local(parameter).detach())
@@ -172,6 +180,7 @@ class FlatParameters:
         With `freeze`, also detach newly frozen parameters from the flat tensor. Without `values`, look only for
         parameters that were frozen or unfrozen.
         """
+        self.is_outdated &= not values
         for index, parameter in enumerate(self.parameters):
             if index in self._aliased:
                 continue
@@ -179,7 +188,7 @@ class FlatParameters:
                 self._freeze(index)
             elif not (values or index in self.frozen):
                 continue
-            elif index in self._copied or parameter.data_ptr() != self._addresses[index]:
+            elif index in self._copied or get_writable_address(parameter) != self._addresses[index]:
                 self._take_values(index)
 
     def freeze_among(self, parameters: Collection[Tensor]) -> None:
@@ -191,17 +200,37 @@ class FlatParameters:
 
     def push(self) -> None:
         """Copy values from the flat weight tensor into the parameters that are not views of it."""
-        for index in self._copied - self._aliased - self.frozen:
-            to_local(self.parameters[index]).data.copy_(self.parts[index])
+        for index in () if self.is_outdated else self._copied - self._aliased - self.frozen:
+            _copy_rounded(to_local(self.parameters[index]).data, self.parts[index])
+
+    @contextmanager
+    def using(self, span: slice, *, writes: bool = False) -> Iterator[None]:
+        """Make that `span` of `weights` current. If the context `writes` to it, pass it on to the parameters."""
+        pairs = list(self._iter_overlaps(span)) if self.is_outdated else []
+        for values, part in pairs:
+            _update_copy(part, values)
+        yield
+        for values, part in pairs if writes else ():
+            _copy_rounded(values, part)
+
+    def _iter_overlaps(self, span: slice) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the values of each trained parameter within `span`, with their copy in `weights`."""
+        start, stop, _ = span.indices(len(self.weights))
+        ends = pairwise(accumulate((part.numel() for part in self.parts), initial=0))
+        for index, (first, last) in enumerate(ends):
+            if first < stop and last > start and index not in self.frozen and index not in self._aliased:
+                values, part = to_local(self.parameters[index]).data, self.parts[index]
+                inside = slice(max(0, start - first), stop - first)
+                yield (values.view(-1)[inside], part.view(-1)[inside]) if values.is_contiguous() else (values, part)
 
     def move_to(self, weights: Tensor) -> None:
         """Make `weights`, which must hold the same values, the flat tensor. This does not support `master`."""
         self.weights, self._device = weights, weights.device
         self.parts = self._views = split_into_views(weights, self.parameters)
         for parameter, address, part in zip(self.parameters, self._addresses, self.parts, strict=True):
-            if parameter.data_ptr() == address:
+            if get_writable_address(parameter) == address:
                 parameter.data = part
-        self._addresses = [part.data_ptr() for part in self.parts]
+        self._addresses = [get_writable_address(part) for part in self.parts]
         restore_aliases(self.parameters, self.aliases)
 
     def release(self) -> None:
@@ -211,7 +240,9 @@ class FlatParameters:
         """
         if self.is_separate:
             return
-        views = [p for p, address in zip(self.parameters, self._addresses, strict=True) if p.data_ptr() == address]
+        views = [
+            p for p, address in zip(self.parameters, self._addresses, strict=True) if get_writable_address(p) == address
+        ]
         if self._views is self.parts or len(views) < len(self.parameters):
             for parameter in views:
                 parameter.data = parameter.data.clone()
@@ -235,18 +266,31 @@ class FlatParameters:
                 f"A parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
                 f"{list(values.shape)}, {values.dtype}, on {values.device}. Make this change before or after training."
             )
-        if values.dtype == part.dtype or index in self.frozen:
+        if index in self.frozen:
             part.copy_(values)
         else:
-            # Keep the digits that the parameter cannot hold, so that small outer updates add up. Drop them where
-            # they would change the rounded value.
-            values = values.to(part.device)
-            part.sub_(part.to(values.dtype)).add_(values)
-            torch.where(part.to(values.dtype) == values, part, values, out=part)
+            _update_copy(part, values)
         self.frozen.discard(index)
         if index not in self._copied:
             parameter.data = self._views[index]
             restore_aliases(self.parameters, self.aliases)
+
+
+def _update_copy(part: Tensor, values: Tensor) -> None:
+    """Let `part`, which may be more precise, follow the `values` of its parameter."""
+    if values.dtype == part.dtype:
+        part.copy_(values)
+        return
+    # Keep the digits that the parameter cannot hold, so that small outer updates add up. Drop them where they would
+    # change the rounded value.
+    values = values.to(part.device)
+    part.sub_(part.to(values.dtype)).add_(values)
+    torch.where(part.to(values.dtype) == values, part, values, out=part)
+
+
+def _copy_rounded(values: Tensor, part: Tensor) -> None:
+    """Copy `part` into the `values` of a parameter. It crosses to another device in their dtype, which is smaller."""
+    values.copy_(part if part.device == values.device else part.to(values.dtype))
 
 
 def with_own_storage(view: Tensor) -> Tensor:
@@ -256,7 +300,7 @@ def with_own_storage(view: Tensor) -> Tensor:
     infers from the storage offset whether a kernel may use vector loads.
     """
     start = int(view.storage_offset()) * view.element_size()
-    extra = min(view.data_ptr() % _ALIGNMENT, start) if view.numel() else 0
+    extra = min(get_writable_address(view) % _ALIGNMENT, start) if view.numel() else 0
     storage = view.untyped_storage()[start - extra : start + view.nbytes]
     return view.new_empty(0).set_(storage, extra // view.element_size(), view.shape, view.stride())
 
@@ -272,22 +316,16 @@ def _plan_alignment(sizes: Sequence[int], dtype: torch.dtype) -> tuple[int, set[
     return shift, {index for index, each in enumerate(needed) if each != shift and sizes[index]}
 
 
-def check_device(device: torch.device) -> None:
-    """Raise a `UsageError` for Apple's MPS, where `data_ptr` is no address and slices of a storage are invalid."""
-    if device.type == "mps":
-        raise UsageError(
-            "The model is on Apple's MPS device, which is not supported. Train on the CPU: call model.cpu(), or pass "
-            'use_cpu=True to the TrainingArguments of transformers, or accelerator="cpu" to Lightning.'
-        )
-
-
 def _flat_dtype(parameters: Sequence[nn.Parameter], *, master: bool) -> torch.dtype:
     kinds = {(p.dtype, p.device) for p in parameters}
     if master and len({p.device for p in parameters}) == 1 and all(p.is_floating_point() for p in parameters):
         return reduce(torch.promote_types, (dtype for dtype, _ in kinds), torch.float32)
     if len(kinds) != 1:
         listing = ", ".join(sorted(f"{dtype} on {device}" for dtype, device in kinds)) or "none"
-        raise UsageError(f"The model must have parameters, all of one dtype and on one device. Found: {listing}.")
+        remedy = f" {DEVICE_MAP_REMEDY}" if len({device for _, device in kinds}) > 1 else ""
+        raise UsageError(
+            f"The model must have parameters, all of one dtype and on one device. Found: {listing}.{remedy}"
+        )
     return parameters[0].dtype
 
 
@@ -330,10 +368,14 @@ def split_into_views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
     return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
 
 
+def _locate_storage(x: Tensor) -> int:
+    return get_storage_id(x) if is_portable(x.device) else x.untyped_storage().data_ptr()
+
+
 def _shared_storage(parameters: list[nn.Parameter]) -> Tensor | None:
     first, end = parameters[0].detach(), parameters[0].storage_offset()
     for p in parameters:
-        same = p.untyped_storage().data_ptr() == first.untyped_storage().data_ptr()
+        same = _locate_storage(p) == _locate_storage(first)
         if not (same and p.storage_offset() == end and p.is_contiguous()):
             return None
         end += p.numel()

@@ -14,6 +14,7 @@ from anabranch.kernels.products import PLAIN, using_matmul_backend
 from anabranch.models.rbm import bernoulli
 from anabranch.objectives.base import Precision, RandomStream, SeedableStream, matmul_dtype, weight_dtype
 from anabranch.seeding import global_generators, private_generators
+from anabranch.utils.portable import DeviceGenerator
 from anabranch.utils.torch_modes import allowing_tf32
 
 _DEVICE = torch.device("cpu")
@@ -150,7 +151,10 @@ class ModuleNoise:
         """Restart all of this worker's RNG states from `seed`."""
         self._seeds.seed(seed)
         self._states: Sequence[Tensor] = [
-            torch.Generator(generator.device).manual_seed(seed).get_state() for generator in self._generators
+            each.make_state(seed)
+            if isinstance(each, DeviceGenerator)
+            else torch.Generator(each.device).manual_seed(seed).get_state()
+            for each in self._generators
         ]
 
     def streams(self) -> list[RandomStream]:

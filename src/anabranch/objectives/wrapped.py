@@ -15,6 +15,7 @@ from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.label_counts import LabelCounter
 from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
+from anabranch.utils.portable import choose_sum_dtype
 
 
 class Wrapped(Objective):
@@ -317,7 +318,7 @@ class Penalised(Wrapped):
 
 
 def _squares(x: Tensor) -> Tensor:
-    return x.square().sum(dtype=torch.float64)
+    return x.square().sum(dtype=choose_sum_dtype(x))
 
 
 def check_penalty(penalty: float) -> None:

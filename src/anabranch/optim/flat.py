@@ -85,8 +85,10 @@ class FlatOptimizer:
         norm_mode: When to record the gradient's norm for `take_norm`.
         rate_factor: A factor on the learning rate of Adam and Muon. Neither a schedule nor a checkpoint sees it, and
             the weight decay of a step stays the same.
+        must_match_other_devices: Whether other devices take the same step, so that it must not round to bfloat16.
     """
 
+    must_match_other_devices = False
     norm_mode: NormMode = "clipped"
     rate_factor = 1.0
     _norm: Tensor | None = None

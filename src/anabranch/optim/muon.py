@@ -25,6 +25,7 @@ from anabranch.optim.factories import SchedulerFactory
 from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.settings import RuleSettings
+from anabranch.utils.gpus import has_bfloat16
 
 _ITERATIONS, _EPSILON = 5, 1e-7
 _GRAM_ITERATIONS = 2, 3  # Rounding errors grow in a Gram matrix, so it is computed again in between.
@@ -45,10 +46,10 @@ class HiddenMatrices:
     parts: Communicator | None = None
 
 
-def orthogonalize(matrix: Tensor) -> Tensor:
-    """Return a matrix with the singular vectors of `matrix`, and singular values near 1."""
+def orthogonalize(matrix: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Return a matrix with the singular vectors of `matrix`, and singular values near 1. Iterate in `dtype`."""
     is_tall = matrix.shape[0] > matrix.shape[1]
-    x = matrix.to(_choose_dtype(matrix))
+    x = matrix.to(dtype or _choose_dtype(matrix))
     x = x.T if is_tall else x
     x = x / x.norm().clamp(min=_EPSILON)
     if x.shape[1] >= 2 * x.shape[0] and x.itemsize >= torch.float32.itemsize:
@@ -73,7 +74,8 @@ def _combine_iterations(gram: Tensor, iterations: int) -> Tensor:
 
 
 def _choose_dtype(matrix: Tensor) -> torch.dtype:
-    return matrix.dtype if matrix.is_cpu or matrix.dtype == torch.float64 else torch.bfloat16
+    is_fast = matrix.is_meta or has_bfloat16(matrix.device)
+    return torch.bfloat16 if is_fast and matrix.dtype != torch.float64 else matrix.dtype
 
 
 class Muon(FlatOptimizer):
@@ -119,20 +121,23 @@ class Muon(FlatOptimizer):
 
         # In a sharded update, the matrices of the other ranks have the size 0 here.
         indices = [index for index in shapes if index not in skip and (parts or self._sizes[index])]
+        dtype = gradient.dtype if self.must_match_other_devices else _choose_dtype(gradient)
         if parts is None:
             for index in indices:
-                apply_update(index, orthogonalize(advance_momentum(index)))
+                apply_update(index, orthogonalize(advance_momentum(index), dtype))
             return
         indices.sort(key=lambda index: shapes[index].numel())  # The processes of a turn should take equally long.
         for start in range(0, len(indices), parts.size):
             turn = indices[start : start + parts.size]
             rows = [advance_momentum(index) for index in turn]
-            updates = _orthogonalize_sharded(parts, rows, [shapes[index] for index in turn])
+            updates = _orthogonalize_sharded(parts, rows, [shapes[index] for index in turn], dtype)
             for index, update in zip(turn, updates, strict=True):
                 apply_update(index, update)
 
 
-def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: Shapes) -> list[Tensor]:
+def _orthogonalize_sharded(
+    parts: Communicator, rows: Sequence[Tensor], shapes: Shapes, dtype: torch.dtype
+) -> list[Tensor]:
     """Orthogonalize matrices of which each process has some `rows`, and return those rows. Collective.
 
     Process i receives all of matrix i and computes its result, so none holds more than one whole matrix.
@@ -140,7 +145,7 @@ def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: 
     # FSDP gives each process this many rows, until none are left. With padding, each has a peer, as NCCL needs.
     heights = [-(-shape[0] // parts.size) for shape in shapes]
     pairs = zip(rows, heights, strict=True)
-    padded = [F.pad(x.to(_choose_dtype(x)), (0, 0, 0, height - len(x))) for x, height in pairs]
+    padded = [F.pad(x.to(dtype), (0, 0, 0, height - len(x))) for x, height in pairs]
     is_owner = parts.rank < len(rows)
     gathered = padded[0].new_empty((parts.size, *padded[parts.rank].shape) if is_owner else (0,))
 
@@ -156,6 +161,6 @@ def _orthogonalize_sharded(parts: Communicator, rows: Sequence[Tensor], shapes: 
     exchange(padded, gathered.unbind())
     if is_owner:
         matrix = gathered.flatten(0, 1)[: shapes[parts.rank][0]]
-        matrix.copy_(orthogonalize(matrix))
+        matrix.copy_(orthogonalize(matrix, dtype))
     exchange(gathered.unbind(), padded)
     return [result[: len(x)].to(x.dtype) for result, x in zip(padded, rows, strict=True)]

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from anabranch.optim.settings import RuleSettings
+from anabranch.utils.portable import is_portable
 
 OptimizerKind = TypeVar("OptimizerKind", bound=torch.optim.Optimizer)
 
@@ -17,6 +18,7 @@ def make_named_optimizer(rule: RuleSettings, weights: Tensor) -> torch.optim.Opt
     fused = weights.device.type == "cpu" if rule.name == "adagrad" else not weights.is_meta
     # On the CPU, the fused SGD of torch 2.13 updates only the last elements of a half-precision tensor.
     fused = fused and not (weights.is_cpu and weights.dtype.itemsize < 4)
+    fused = fused and not is_portable(weights.device)
     common: dict[str, Any] = {"lr": rule.learning_rate, "fused": fused}
     adam_options: dict[str, Any] = {"betas": (rule.beta_1, rule.beta_2), "eps": rule.epsilon}
     match rule.name:

@@ -25,6 +25,7 @@ from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.rule import DEFAULT_RULE, Rule
 from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names, pad_state
+from anabranch.utils.copy_on_write import get_writable_address
 from anabranch.utils.torch_compat import has_step_hooks
 
 OptimizerBuilder = Callable[[Rule, Tensor, Shapes | None, NormFunction | None], FlatOptimizer]
@@ -168,7 +169,12 @@ class TorchOptimizers(FlatOptimizer):
         previous = [(p, p.grad) for p in self._parameters] if self._partition else []
         for index, (p, part, g) in enumerate(zip(self._parameters, self._parts, self._split(gradient), strict=True)):
             # A parameter outside the flat tensor is frozen, or shares the memory of one that has its gradient.
-            if index in skipped or not p.requires_grad or p.data_ptr() != part.data_ptr() or p.shape != part.shape:
+            if (
+                index in skipped
+                or not p.requires_grad
+                or get_writable_address(p) != get_writable_address(part)
+                or p.shape != part.shape
+            ):
                 p.grad = None
             else:
                 p.grad = g.to_sparse(1) if id(p) in self._sparse else g
@@ -177,7 +183,7 @@ class TorchOptimizers(FlatOptimizer):
             for optimizer in self._optimizers:
                 optimizer.step()
         for p, part in stepped:
-            if p.data_ptr() != part.data_ptr():  # The optimizer has assigned to `.data`.
+            if get_writable_address(p) != get_writable_address(part):  # The optimizer has assigned to `.data`.
                 p.data = part.copy_(p.detach())
         for p, grad in previous:  # Callbacks may look at the gradients of all parameters.
             p.grad = grad

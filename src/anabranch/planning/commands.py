@@ -102,7 +102,7 @@ class Job:
             return None
         if self.is_unequal:
             return "it needs equal sites"
-        return "the relay at an https:// address cannot carry it, so it needs the direct path" if self.relay else None
+        return "a plan cannot price it through the relay, so it needs the direct path" if self.relay else None
 
     def make_commands(
         self,

@@ -12,6 +12,7 @@ from anabranch.planning.scripts import make_scripts
 from anabranch.planning.table import format_plan
 from anabranch.training.run_directory import read_json, unreadable_error
 from anabranch.utils.files import check_local_path, make_folder, write_bytes, write_json
+from anabranch.utils.platforms import delete_file
 
 PLAN_FILE = "plan.json"
 PLAN_FORMAT = 4
@@ -94,7 +95,7 @@ class Plan(PlanFigures):
                 "another directory."
             )
         for name in unedited:
-            existing[name].unlink()
+            delete_file(existing[name])
             with suppress(OSError):  # It holds other files.
                 existing[name].parent.rmdir()
         make_folder(path.parent)

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from anabranch.planning.figures import PlanFigures
+from anabranch.utils.platforms import split_arguments
 
 FIRST_NODE = "FIRST_NODE"
 """The environment variable that names the node at which the nodes of a site meet."""
@@ -62,7 +63,21 @@ def list_invitations(commands: Sequence[str]) -> list[str]:
     return [f"anabranch invite {name} --keys {KEYS} > {file}" for name, file in sites]
 
 
-def wrap_command(command: str, width: int) -> list[str]:
+def wrap_for_powershell(command: str, width: int) -> list[str]:
+    """Return the lines with which PowerShell runs `command`, which is written for sh."""
+    words = split_arguments(command)
+    setting = []
+    if words[0] == "env":
+        setting = [f"$env:{words[1]}"]
+        words = words[2:]
+    # PowerShell takes a comma for a list, and typographic quotes for plain ones.
+    quoted = (
+        x if re.fullmatch(r"[\w=:./-]+", x) else "'" + re.sub("(['\u2018-\u201b])", r"\1\1", x) + "'" for x in words
+    )
+    return [*setting, *wrap_command(" ".join(quoted), width, "`")]
+
+
+def wrap_command(command: str, width: int, continuation: str = "\\") -> list[str]:
     """Break `command` before its options, into lines that a shell joins again."""
     lines: list[str] = []
     for part in re.findall(r"""(?:'[^']*'|"[^"]*"|[^'" ]| (?!--))+""", command):
@@ -72,7 +87,7 @@ def wrap_command(command: str, width: int) -> list[str]:
             lines.append(part)
         lines[-1] += " "
     return [
-        f"{'  ' if n else ''}{line}\\" if n + 1 < len(lines) else f"{'  ' if n else ''}{line[:-1]}"
+        f"{'  ' if n else ''}{line}{continuation}" if n + 1 < len(lines) else f"{'  ' if n else ''}{line[:-1]}"
         for n, line in enumerate(lines)
     ]
 
@@ -92,11 +107,24 @@ def make_scripts(plan: PlanFigures, *, requeues: bool = True) -> dict[str, str]:
     Without `requeues`, the Slurm scripts are those that were saved beside a `plan.json` of format 2.
     """
     folders = name_folders(plan)
-    return {
+    for_windows = {
+        f"{folders[row.strategy]}/{name}.ps1": "\ufeff" + "".join(f"{line}\n" for line in lines)
+        for row in plan.rows
+        for name, lines in _iter_powershell(row.commands)
+    }
+    return for_windows | {
         f"{folders[row.strategy]}/{name}": f"#!/bin/sh\n{text}"
         for row in plan.rows
         for name, text in _iter_scripts(row.commands, has_gpus=plan.device != "CPU", requeues=requeues)
     }
+
+
+def _iter_powershell(commands: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield the scripts that Windows can run: those of a job with a relay, for its sites of one process."""
+    named = {name: command for name, command in name_commands(commands).items() if not _LAUNCHER.match(command)}
+    if len(named) > 1 and (invitations := list_invitations(commands)):
+        yield "invite", invitations
+        yield from ((name, wrap_for_powershell(command, 100)) for name, command in named.items())
 
 
 def _iter_scripts(commands: Sequence[str], *, has_gpus: bool, requeues: bool) -> Iterator[tuple[str, str]]:

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from anabranch.planning.figures import PlanFigures, PlanRow
-from anabranch.planning.scripts import list_invitations, name_commands, wrap_command
+from anabranch.planning.scripts import list_invitations, name_commands, wrap_command, wrap_for_powershell
 from anabranch.planning.verdict import find_best, format_range, list_verdict
 from anabranch.utils.formatting import (
     COLUMNS,
@@ -15,6 +15,7 @@ from anabranch.utils.formatting import (
     format_three_digits,
     wrap_lines,
 )
+from anabranch.utils.platforms import IS_WINDOWS
 from anabranch.utils.tables import format_table
 
 # Keep these figures equal to those in docs/validation.md.
@@ -52,7 +53,7 @@ def list_command_blocks(row: PlanRow | None) -> dict[str, list[str]]:
     for name, command in name_commands(commands).items():
         place = "on a machine that all sites can reach" if name == "coordinator" else name.replace("site-", "at site ")
         nodes = ", on each node, with FIRST_NODE set to the first" if "--nnodes" in command else ""
-        blocks[f"{'to train' if name == 'train' else place}{nodes}"] = wrap_command(command, COLUMNS - 2)
+        blocks[f"{'to train' if name == 'train' else place}{nodes}"] = _wrap(command)
     return blocks | list_join_blocks(row)
 
 
@@ -61,7 +62,7 @@ def list_join_blocks(row: PlanRow | None) -> dict[str, list[str]]:
     blocks = {}
     for site, command in enumerate(row.join_commands if row else (), 1):
         condition = "" if " --join " in command else " with an https:// coordinator,"
-        blocks[f"or{condition} only this at site {site}"] = wrap_command(command, COLUMNS - 2)
+        blocks[f"or{condition} only this at site {site}"] = _wrap(command)
     return blocks
 
 
@@ -220,3 +221,8 @@ def _format_required_bandwidth(row: PlanRow) -> str:
     if row.required_bandwidth is None:
         return "never" if row.limit else _UNKNOWN
     return format_bit_rate(row.required_bandwidth) if row.required_bandwidth else "any"
+
+
+def _wrap(command: str) -> list[str]:
+    is_for_windows = IS_WINDOWS and "torchrun " not in command
+    return wrap_for_powershell(command, COLUMNS - 2) if is_for_windows else wrap_command(command, COLUMNS - 2)

@@ -44,6 +44,7 @@ from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import format_count, shell_quote
+from anabranch.utils.platforms import delete_file
 from anabranch.utils.status import log_wrapped, logger, printing_status
 
 _TIMING_INTERRUPTED = "Interrupted. A timing-only run saves no checkpoints, so start it again."
@@ -172,7 +173,7 @@ class Sweep:
         self._write_conditions(config)
         if self.timing_only:  # The sweep starts from scratch, and an old timeline may come from other options.
             for name in (self.directory.trace.name, "timeline.png", "timeline.svg"):
-                (self.folder / name).unlink(missing_ok=True)
+                delete_file(self.folder / name, missing_ok=True)
         self._log_links([stage for _, stage in runs])
         self._time_baselines(config.with_options(dtype=runs[0][0].numerics.precision), counts, dataset)
         return runs

@@ -19,6 +19,7 @@ from anabranch._exports import export_lazily
 if TYPE_CHECKING:
     from anabranch.sites.definition import (
         EXAMPLES_HASH,
+        FROZEN_PROPERTY,
         LOCAL,
         MAX_DEFINITION_BYTES,
         ORDER_SITE,
@@ -86,6 +87,7 @@ __all__ = [
     "DIFFERENT_WEIGHTS",
     "ENDING",
     "EXAMPLES_HASH",
+    "FROZEN_PROPERTY",
     "HASH_BITS",
     "LOCAL",
     "MAX_DEFINITION_BYTES",
@@ -159,7 +161,8 @@ __all__ = [
 export_lazily(
     __name__,
     {
-        "sites.definition": "LOCAL MAX_DEFINITION_BYTES JobDefinition Property Scalar compare_properties "
+        "sites.definition": "FROZEN_PROPERTY LOCAL MAX_DEFINITION_BYTES "
+        "JobDefinition Property Scalar compare_properties "
         "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",

@@ -7,7 +7,7 @@ form. The code that adopts an option checks what that means.
 import hashlib
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -31,6 +31,9 @@ ORDER_SITE = "order_site"
 MAX_DEFINITION_BYTES = 3 << 20
 MAX_ENTRIES = 6000
 MAX_TEXT = 1000
+FROZEN_PROPERTY = "the frozen parameter "
+"""The start of the name of a property that has projections of a tensor, its squared norm, and its dtype's epsilon."""
+
 ROUNDING = 2e-4
 """The fraction of their size by which the numbers of a property may differ."""
 
@@ -137,6 +140,16 @@ def parse_choice(text: str) -> dict[str, Scalar]:
     return dict(content["choice"])
 
 
+def _are_close(name: str, own: Sequence[float], other: Sequence[float]) -> bool:
+    if not name.startswith(FROZEN_PROPERTY):
+        return math.dist(own, other) <= ROUNDING * math.hypot(*own)
+    *sums, square, precision = own
+    tolerance = ROUNDING * math.hypot(*sums)
+    if precision != other[-1]:
+        tolerance += max(precision, other[-1]) * math.sqrt(square)
+    return math.dist(sums, other[:-2]) <= tolerance
+
+
 def compare_properties(own: Mapping[str, Property], job: Mapping[str, Property]) -> dict[str, str]:
     """Return a phrase for each property that a site and its `job` both have, and in which they differ."""
     differences = {}
@@ -145,7 +158,7 @@ def compare_properties(own: Mapping[str, Property], job: Mapping[str, Property])
         if isinstance(value, str) or isinstance(other, str):
             if value != other:
                 differences[name] = format_difference(name, value, other)
-        elif len(value) != len(other) or math.dist(value, other) > ROUNDING * math.hypot(*value):
+        elif len(value) != len(other) or not _are_close(name, value, other):
             differences[name] = f"{name} has other values here than in the job"
     return differences
 

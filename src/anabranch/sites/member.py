@@ -295,6 +295,10 @@ class Membership:
             self.activity.count_step()
             self.protocol.client.update_status(step=step, step_seconds=seconds)
 
+    def report_replays(self, *, are_slow: bool) -> None:
+        """Note whether the site must run a step for each round that it follows, so that the members have to wait."""
+        self.protocol.transfer.replays_slowly = are_slow
+
     def report_task(self, name: str) -> None:
         """Show which of the job's several tasks the site trains."""
         self.protocol.client.update_status(task=name)

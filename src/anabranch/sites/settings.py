@@ -15,6 +15,7 @@ from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.store_client import Coordinator
 from anabranch.sites.transport.relay.tokens import Relay, find_relay, is_relay_address
 from anabranch.utils.formatting import format_count
+from anabranch.utils.platforms import IS_WINDOWS
 
 _MAX_PUBLISHED = 5000  # A model has a setting for each parameter, and a `TCPStore` refuses a value above 8 MiB.
 _MAX_ALIKE = 3  # Another model differs in hundreds of parameters, and a message names only a few.
@@ -35,7 +36,13 @@ def find_coordinator(
 
     The first needs a `token`, which may also be in `token_file` or in the environment.
     """
-    return find_relay(address, token_file=token_file, token=token) or Coordinator.find(address)
+    relay = find_relay(address, token_file=token_file, token=token)
+    if IS_WINDOWS and not relay:
+        raise UsageError(
+            "A site on Windows can join only through a relay. Start the coordinator with --keys, and pass a token from "
+            "`anabranch invite`."
+        )
+    return relay or Coordinator.find(address)
 
 
 def check_site_options(name: object, min_replicas: object, deadline: object, start_sites: object = None) -> None:

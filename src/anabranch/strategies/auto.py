@@ -21,10 +21,10 @@ from anabranch.strategies.runtime.task import Task, name_optimizer
 from anabranch.strategies.sync.carry import Chooser, train_with_carry
 from anabranch.strategies.sync.choice import Choice, Conditions, choose
 from anabranch.strategies.sync.fragments import Fragments, locate_blocks
-from anabranch.strategies.sync.outer import offload_option
+from anabranch.strategies.sync.outer import offload_option, should_offload
 from anabranch.strategies.sync.sending import weight_option
 from anabranch.types import Step
-from anabranch.utils.fields import check_ranges, option
+from anabranch.utils.fields import DefaultFalse, check_ranges, option
 from anabranch.utils.status import log_wrapped
 
 
@@ -45,7 +45,7 @@ class Auto:
     outer_learning_rate: float | None = _chosen_option("learning rate applied to the averaged update", above=0)
     outer_momentum: float | None = _chosen_option("momentum of the averaged updates", least=0, below=1)
     weight_by_examples: bool = weight_option()
-    offload: bool = offload_option(False, "off")
+    offload: bool = offload_option(DefaultFalse(), "on for a site whose GPU is short of memory")
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -74,4 +74,5 @@ class Auto:
             chooser = Chooser(choose(free_link, {"compress": NONE} | options))
             if comm.size > 1 and comm.rank == 0:
                 log_wrapped(f"auto measures only the links of sites. For a fast link it takes {chooser.choice.flags}")
-        yield from train_with_carry(task, comm, self, chooser)
+        offload = should_offload(self.offload, [task.objective.weights]) if task.sites else bool(self.offload)
+        yield from train_with_carry(task, comm, replace(self, offload=offload), chooser)

@@ -2,23 +2,26 @@
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from typing import cast, get_args
 
 import torch
 from torch import nn
 
+from anabranch.errors import UsageError, flag
 from anabranch.kernels.products import PLAIN, MatmulBackends
 from anabranch.kernels.products.backends import select_backends
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.config.schema import Config, DtypeOption
+from anabranch.training.config.schema import Config, Device, DtypeOption
 from anabranch.training.config.tables import stored_config
 from anabranch.training.roofline import Matmuls, make_matmul_step, median_seconds
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import notice
+from anabranch.utils.portable import find_portable
 from anabranch.utils.status import logger
 
 MIN_BFLOAT16_SPEEDUP = 1.3  # speed-up over float32 at which bfloat16 is chosen
@@ -33,22 +36,55 @@ def using_device(device: str, module: nn.Module | None = None) -> AbstractContex
 
     Enter it before MPI starts, because UCX picks the NIC closest to the GPU that is current at that time.
     """
-    return gpus.using(local_rank(), module) if device in ("auto", "cuda") and gpus.count() else nullcontext()
+    return gpus.using(local_rank(), module) if uses_cuda(device) else nullcontext()
 
 
 def resolve_device(config: Config) -> Config:
-    """Return `config` with device "auto" replaced by "cpu" or "cuda", and make this process's GPU the current one."""
+    """Return `config` with the device that "auto" stands for, and make this process's GPU the current one."""
     training = config.training
-    if training.device == "auto" and not gpus.count():
-        if not local_rank():
-            logger.info("device auto: using the CPU, because torch finds no GPU")
-        training = replace(training, device="cpu")
-    if training.device in ("auto", "cuda"):
-        gpus.select(local_rank())
-        training = replace(training, device="cuda")
+    if training.device != "cpu":
+        training = replace(training, device=_choose_device(config))
     if training.dtype == "tf32" and training.device == "cpu":
         notice("dtype tf32 applies only to GPUs. Using float32 on the CPU.")
     return replace(config, training=training)
+
+
+def _choose_device(config: Config) -> Device:
+    requested = config.training.device
+    portable = None if requested == "cuda" or gpus.count() else find_portable()
+    if requested not in ("auto", "cuda") and not (portable and portable.type == requested):
+        raise UsageError(
+            f"torch finds no {requested} device. Use {flag('device', 'auto')}, or install its build for that."
+        )
+    problem, remedy = _find_portable_obstacle(config, portable) if portable else gpus.find_obstacle(local_rank())
+    if problem and requested != "auto":
+        raise UsageError(f"{flag('device', requested)} does not work, because {problem}. {remedy}")
+    if problem:
+        notice(f"Training runs on the CPU, because {problem}. {remedy}")
+        return "cpu"
+    if portable:  # The option has no name for the device of a plug-in.
+        return cast(Device, portable.type) if portable.type in get_args(Device) else "auto"
+    if requested == "auto" and not gpus.count():
+        if not local_rank():
+            logger.info("device auto: using the CPU, because torch finds no GPU")
+        return "cpu"
+    gpus.select(local_rank())
+    return "cuda"
+
+
+def _find_portable_obstacle(config: Config, device: torch.device) -> tuple[str, str]:
+    needs = {
+        "only language models and your own modules": config.model.description.is_built_in,
+        "only one worker in one process": (config.parallel.workers or 1) > 1 or config.parallel.split != 1,
+        "nothing in float64": config.training.dtype == "float64",
+    }
+    limit = next((text for text, applies in needs.items() if applies), "")
+    return (f"the {device.type} device trains {limit}", f"Pass {flag('device', 'cpu')}.") if limit else ("", "")
+
+
+def uses_cuda(device: str) -> bool:
+    """Return whether the option `device` selects a GPU of CUDA on this machine."""
+    return device in ("auto", "cuda") and gpus.count() > 0 and not gpus.find_obstacle(local_rank())[0]
 
 
 def warn_if_device_changed(folder: RunDirectory, config: Config) -> None:
@@ -90,7 +126,7 @@ def resolve_gpu_precision(requested: DtypeOption) -> Precision:
     """Return the requested precision. For "auto", choose bf16-mixed if the GPU supports bfloat16 natively."""
     if requested != "auto":
         return requested
-    choice: Precision = "bf16-mixed" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
+    choice: Precision = "bf16-mixed" if gpus.count() and gpus.has_bfloat16(torch.device("cuda")) else "float32"
     logger.info(f"dtype auto: {choice}")
     return choice
 

@@ -16,6 +16,7 @@ from anabranch.errors import CheckpointError, StorageError
 from anabranch.training.checkpoint.format import is_kept
 from anabranch.training.measure import UNRELIABLE_MARK
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, list_checkpoints, read_json, read_toml
+from anabranch.utils.platforms import delete_file
 
 State = Literal["finished", "stopped", "running", "damaged"]
 LIKELIHOOD_PREFIX = "LL"
@@ -195,7 +196,7 @@ def delete_run_files(waste: DeletableFiles) -> bool:
             return False
         for path in waste.files:
             try:
-                path.unlink(missing_ok=True)
+                delete_file(path, missing_ok=True)
             except OSError as error:
                 raise StorageError(
                     f"Cannot delete {path}: {error.strerror}. Check the permissions of its directory."

@@ -2,7 +2,6 @@
 
 import atexit
 import json
-import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.utils.files import is_url, make_folder
 from anabranch.utils.formatting import format_name_list
-from anabranch.utils.platforms import try_lock
+from anabranch.utils.platforms import delete_tree, try_lock
 
 _READERS = ".readers.lock"
 _LISTED_STEPS = 8
@@ -102,4 +101,4 @@ def _clean(cache: Path) -> None:
         for lock in list(cache.glob(f"*/{_READERS}")):
             with try_lock(lock, shared=False) as is_unused:
                 if is_unused:
-                    shutil.rmtree(lock.parent, ignore_errors=True)
+                    delete_tree(lock.parent, ignore_errors=True)

@@ -35,7 +35,7 @@ from anabranch.errors import CheckpointError, StorageError, UsageError, flag
 from anabranch.utils.files import make_folder, path_exists, storage_error, write_json, write_text
 from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, rename, sync_folder, try_lock
+from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES, delete_file, delete_tree, rename, sync_folder, try_lock
 from anabranch.utils.toml import read_tables
 
 if TYPE_CHECKING:
@@ -327,7 +327,7 @@ class RunDirectory:
         try:
             self.write_config(config)
         except StorageError:
-            self.config.unlink()
+            delete_file(self.config)
             raise
         write_json(self.environment, collect_environment())
 
@@ -364,13 +364,13 @@ class RunDirectory:
         final = next(path for path in paths if not os.path.lexists(path))
         partial = self.kept / ".partial"
         try:
-            shutil.rmtree(partial, ignore_errors=True)
+            delete_tree(partial, ignore_errors=True)
             self._copy_run(checkpoints, partial)
             rename(partial, final)
             sync_folder(self.kept)
             sync_folder(self.path)
         except OSError as error:
-            shutil.rmtree(partial, ignore_errors=True)
+            delete_tree(partial, ignore_errors=True)
             raise storage_error(final, error) from error
         return final
 
@@ -396,7 +396,7 @@ class RunDirectory:
         """Delete the summary and the files derived from it, so that the run counts as unfinished."""
         for path in (self.summary, self.evaluation, self.report):
             try:
-                path.unlink(missing_ok=True)
+                delete_file(path, missing_ok=True)
             except OSError as error:
                 raise storage_error(path, error) from error
 
@@ -416,9 +416,9 @@ class RunDirectory:
         with self.lock():
             for path in reversed(existing):
                 if path.is_dir() and not path.is_symlink():
-                    shutil.rmtree(path)
+                    delete_tree(path)
                 else:
-                    path.unlink()
+                    delete_file(path)
         if remaining := sorted(path.name for path in self.path.glob("[!.]*")):
             notice(f"Kept files in {self.path} that do not belong to the overwritten run: {', '.join(remaining)}.")
 

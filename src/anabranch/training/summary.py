@@ -34,6 +34,7 @@ from anabranch.utils.formatting import (
     shell_quote,
     wrap_lines,
 )
+from anabranch.utils.platforms import delete_file
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
 
@@ -75,7 +76,7 @@ def write_results(
     metadata = {"model": config.model.model, "units": config.model.units, "anabranch": __version__}
     if folder:
         write_tensors(folder.model, tensors, {"anabranch": json.dumps(metadata)})
-        folder.frozen.unlink(missing_ok=True)
+        delete_file(folder.frozen, missing_ok=True)
     seconds = sum(task["seconds"] for task in tasks)
     examples = sum(task["examples"] for task in tasks)
     summary = {
@@ -207,7 +208,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         summary.get("processes"),
         summary.get("site"),
     )
-    compressed = f", compressed ({summary['compress']})" if summary.get("compress") else ""
+    compressed = f", compressed ({summary['compress']})" if summary.get("compress") not in (None, "none") else ""
     finetuning_text = f", fine-tuned with {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
     if is_detailed:
         lines.append(f"{summary['strategy']}{every}{compressed}{finetuning_text}, {ranks_text}")

@@ -1,6 +1,5 @@
 """A run's own copy of its tokenizer, which outlasts the folder or the hub from which it came."""
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,7 +8,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import storage_error
-from anabranch.utils.platforms import rename
+from anabranch.utils.platforms import delete_tree, rename
 
 
 def copy_tokenizer(folder: RunDirectory, config: Config) -> None:
@@ -19,7 +18,7 @@ def copy_tokenizer(folder: RunDirectory, config: Config) -> None:
         return
     partial = folder.path / f".{folder.tokenizer.name}.partial"
     try:
-        shutil.rmtree(partial, ignore_errors=True)
+        delete_tree(partial, ignore_errors=True)
         if isinstance(tokenizer := load_tokenizer(model, config.data.tokenizer), PretrainedTokenizer):
             tokenizer.save(partial)
         if model.kind == "hf":

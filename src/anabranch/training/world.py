@@ -38,6 +38,7 @@ from anabranch.utils.launch_info import (
     count_torchrun_ranks,
     local_rank,
 )
+from anabranch.utils.platforms import delete_file
 from anabranch.utils.status import logger
 
 SHARED_MEMORY_FEATURES = frozenset(
@@ -229,7 +230,7 @@ def check_shared_directory(folder: Path, comm: Communicator) -> None:
         run_and_sync_errors(comm, wait_for_token)
     finally:
         if comm.rank == 0:
-            token.unlink(missing_ok=True)
+            delete_file(token, missing_ok=True)
 
 
 def _format_option_value(value: Any) -> str:

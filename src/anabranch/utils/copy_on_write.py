@@ -12,6 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from anabranch.utils.portable import is_portable
+from anabranch.utils.torch_compat import get_storage_id
+
 
 def can_share(tensor: Tensor) -> bool:
     """Return whether `lazy_clone` can copy `tensor` without allocating memory."""
@@ -36,11 +39,22 @@ def is_copy_on_write(tensor: Tensor) -> bool:
 
 
 def get_address(tensor: Tensor) -> int:
-    """Return the address of the first element of `tensor`, for reading only."""
+    """Return the address of the first element of `tensor`, for reading only.
+
+    On a portable device, it is only a number that compares as an address would.
+    """
+    if is_portable(tensor.device):
+        return (get_storage_id(tensor) << 48) + int(tensor.storage_offset()) * tensor.element_size()
     if not is_copy_on_write(tensor):
         return tensor.data_ptr()
     start: int = torch._C._data_address(tensor)  # type: ignore[attr-defined]
     return start + int(tensor.storage_offset()) * tensor.element_size()
+
+
+def get_writable_address(tensor: Tensor) -> int:
+    """Like `get_address`, but first give `tensor` memory of its own."""
+    # Each step asks this of every parameter, and reading `device` is slow.
+    return tensor.data_ptr() if tensor.is_cpu or tensor.is_cuda else get_address(tensor)
 
 
 def is_shared(a: Tensor, b: Tensor) -> bool:

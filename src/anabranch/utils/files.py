@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import StorageError, UsageError, flag
-from anabranch.utils.platforms import DEV_SHM, rename, sync_folder
+from anabranch.utils.platforms import DEV_SHM, delete_file, rename, sync_folder
 
 _URL = re.compile(r"([a-zA-Z][\w+.:-]+)://")  # One letter would be a drive of Windows.
 _SCHEME = re.compile(r"([a-zA-Z][\w+.:-]+):")
@@ -74,7 +74,7 @@ def replacing(path: Path) -> Iterator[Path]:
         raise storage_error(path, error) from error
     finally:
         with contextlib.suppress(OSError):
-            partial.unlink()
+            delete_file(partial)
 
 
 def _write_into(path: Path, content: bytes) -> None:

@@ -35,8 +35,12 @@ def describe_socket_error(error: OSError) -> str:
         return "there is no answer, as if a firewall dropped the packets"
     if isinstance(error, socket.gaierror):
         return "the host name is unknown"
-    if error.errno == errno.ECONNREFUSED:
+    # aiohttp wraps the system's error, and on Windows only that has the right class and text.
+    error = getattr(error, "os_error", error)
+    if isinstance(error, ConnectionRefusedError) or error.errno == errno.ECONNREFUSED:
         return "nothing listens on that port"
+    if getattr(error, "winerror", None) and error.strerror:
+        return error.strerror.lower().rstrip(". ")
     return os.strerror(error.errno).lower() if error.errno else "the connection has failed"
 
 

@@ -1,5 +1,6 @@
 """Detection of CUDA devices, and selection of the GPU for this process."""
 
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -8,6 +9,7 @@ import torch
 
 from anabranch.errors import UsageError, flag
 from anabranch.utils.notices import notice
+from anabranch.utils.nvidia import advise_build, explain_missing_kernels, list_cards
 
 _SELECTED = ContextVar("gpu_selected", default=False)
 
@@ -17,10 +19,31 @@ def count() -> int:
     return torch.cuda.device_count() if torch.cuda.is_available() else 0
 
 
+def find_obstacle(index: int = 0) -> tuple[str, str]:
+    """Return why torch cannot use a GPU that this machine has, and the remedy. Otherwise both are ""."""
+    if count():
+        if torch.version.cuda is None:  # AMD's cards have other names for their kernels.
+            return "", ""
+        with warnings.catch_warnings(action="ignore"):  # torch's own warning names no remedy.
+            card = torch.cuda.get_device_properties(index % count())
+            return explain_missing_kernels(card.name, (card.major, card.minor), torch.cuda.get_arch_list())
+    if torch.version.cuda is None and (cards := list_cards()):
+        return f"torch is a CPU build, which cannot use the {cards[0]}", f"Install the CUDA build:  {advise_build()}"
+    return "", ""
+
+
+def has_bfloat16(device: torch.device) -> bool:
+    """Return whether `device` is a GPU that is known to compute in bfloat16 without emulating it."""
+    return device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+
+
 def check() -> None:
     """Raise `UsageError` if no GPU is available."""
     if count():
         return
+    problem, remedy = find_obstacle()
+    if problem:
+        raise UsageError(f"{flag('device')} cuda needs a GPU, but {problem}. {remedy}")
     reason = "torch cannot find one"
     if torch.version.cuda is None:
         reason = f"torch {torch.__version__} was built without CUDA"

@@ -25,8 +25,14 @@ def silence_stdout() -> None:
 
 def escape_unencodable_output() -> None:
     """Make standard output escape characters that its encoding lacks, instead of raising an error."""
-    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
+    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors in ("strict", "surrogateescape"):
         sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def write_data_as_utf8() -> None:
+    """Let standard output carry data without loss, although a redirection on Windows has the system's code page."""
+    if isinstance(sys.stdout, TextIOWrapper) and not sys.stdout.isatty():
+        sys.stdout.reconfigure(encoding="utf-8", errors="backslashreplace", newline="")
 
 
 def print_plain(console: "Console", text: str) -> None:

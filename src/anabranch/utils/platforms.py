@@ -10,6 +10,7 @@ import os
 import platform
 import re
 import shlex
+import shutil
 import signal
 import socket
 import stat
@@ -162,6 +163,21 @@ _LOCK_BYTES = 64  # maximum number of shared locks on one file on Windows
 def rename(source: Path, target: Path) -> None:
     """Rename a file or directory atomically. A file at `target` is replaced."""
     _retry_while_busy(lambda: source.replace(target))
+
+
+def delete_file(path: Path, *, missing_ok: bool = False) -> None:
+    """Delete a file, like `Path.unlink`."""
+    _retry_while_busy(lambda: path.unlink(missing_ok=missing_ok))
+
+
+def delete_tree(path: Path, *, ignore_errors: bool = False) -> None:
+    """Delete a directory with its content, like `shutil.rmtree`."""
+    try:
+        _retry_while_busy(lambda: shutil.rmtree(path))
+    except OSError:
+        if not ignore_errors:
+            raise
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _retry_while_busy(action: Callable[[], T]) -> T:
@@ -376,6 +392,8 @@ def quote_argument(text: str) -> str:
         return shlex.quote(text)
     if re.fullmatch(r"[\w+=:./\\-]+", text):
         return text
+    if "$" in text or "`" in text:  # PowerShell would expand these between double quotes.
+        return "'" + text.replace("'", "''") + "'"
     quoted = subprocess.list2cmdline([text])
     return quoted if quoted.startswith('"') else f'"{quoted}"'
 

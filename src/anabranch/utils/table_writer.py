@@ -13,6 +13,7 @@ import numpy as np
 from anabranch.errors import UsageError
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.formatting import quote_csv_field
+from anabranch.utils.output import write_data_as_utf8
 
 Chunk = Mapping[str, Any]
 """Consecutive rows of a table: a NumPy array or pandas Series for each column name. A DataFrame also works."""
@@ -59,6 +60,7 @@ def write_table(chunks: Iterable[Chunk], path: Path, float_format: str = "%s") -
     """
     check_table_path(path)
     if path == STANDARD_OUTPUT:
+        write_data_as_utf8()
         return write_csv(chunks, sys.stdout, float_format)
     make_folder(path.parent)
     with nullcontext(path) if is_stream(path) else replacing(path) as target:

@@ -16,7 +16,12 @@ from torch import Tensor
 from anabranch.errors import CheckpointError
 from anabranch.utils.copy_on_write import get_address, read_bytes
 from anabranch.utils.files import replacing, storage_error
-from anabranch.utils.platforms import CAN_DELETE_OPEN_FILES, OWN_DESCRIPTORS, reserve_space
+from anabranch.utils.platforms import (
+    CAN_DELETE_OPEN_FILES,
+    OWN_DESCRIPTORS,
+    delete_file,
+    reserve_space,
+)
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
@@ -38,7 +43,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
         cpu_tensors[name] = content.clone() if get_address(content) in addresses else _with_separate_storage(content)
         addresses.add(get_address(content))
     with replacing(path) as partial:
-        partial.unlink(missing_ok=True)
+        delete_file(partial, missing_ok=True)
         partial.touch()
         mode = partial.stat().st_mode
         try:

@@ -57,7 +57,7 @@ def _outside_autocast() -> Iterator[None]:
     `autocast(enabled=False)` is not enough: torch caches cast weights until the outermost block ends, so a
     mixed-precision run would compute with its initial weights in every step.
     """
-    enabled = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
+    enabled = [kind for kind in ("cpu", "cuda", "mps", "xpu") if torch.is_autocast_enabled(kind)]
     torch.autocast_increment_nesting()  # the depth has no getter
     depth = torch.autocast_decrement_nesting()
     for kind in enabled:

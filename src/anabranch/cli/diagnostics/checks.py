@@ -22,6 +22,7 @@ from anabranch.cli.diagnostics.facts import (
     ok,
     problem,
 )
+from anabranch.utils.nvidia import advise_build
 from anabranch.utils.platforms import DEV_SHM, IS_LINUX, IS_WINDOWS
 
 MIN_PYTHON = (3, 11)
@@ -137,6 +138,10 @@ def check_gpu(torch: Torch, environment: HostEnvironment) -> list[Finding]:
     """Check whether the machine has a GPU, and whether torch can use it."""
     if torch.error:
         return []
+    if torch.obstacle[0]:
+        return [note("GPU", *torch.obstacle)]
+    if torch.portable:
+        return [ok("GPU", f"{torch.portable}; use it with --device auto, and test it with anabranch doctor --sites")]
     if torch.device is not None:
         return [ok("GPU", f"{torch.device}; use it with --device cuda")]
     if not environment.gpus:
@@ -147,7 +152,7 @@ def check_gpu(torch: Torch, environment: HostEnvironment) -> list[Finding]:
             note(
                 "GPU",
                 f"{installed}, but torch is a CPU-only build",
-                "To train on a GPU, install the CUDA build (several GB):  pip install --force-reinstall torch",
+                f"To train on a GPU, install the CUDA build (several GB):  {advise_build()}",
             )
         ]
     return [

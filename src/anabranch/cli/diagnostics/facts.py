@@ -38,6 +38,8 @@ class Torch:
         bfloat16: GFLOP/s of a typical matmul in bfloat16.
         auto: The dtype that --dtype auto selects on this machine.
         error: Reason why torch could not be imported or run, or "".
+        obstacle: Why torch cannot use a GPU that the machine has, and the remedy, or two empty strings.
+        portable: Type of an accelerator other than CUDA, such as "mps", or "".
     """
 
     version: str = ""
@@ -48,6 +50,8 @@ class Torch:
     bfloat16: float = 0.0
     auto: str = "float32"
     error: str = ""
+    obstacle: tuple[str, str] = ("", "")
+    portable: str = ""
 
 
 @dataclass(frozen=True)

@@ -130,14 +130,26 @@ def inspect_torch() -> Torch:
             import torch
 
             from anabranch.training.device import measure_matmul_rates
+            from anabranch.utils import gpus
+            from anabranch.utils.portable import find_portable
 
+            obstacle = gpus.find_obstacle()
+            portable = find_portable()
             device = torch.cuda.get_device_name() if torch.cuda.is_available() else None
             rates = max((measure_matmul_rates() for _ in range(TRIES)), key=lambda rates: rates.float32)
     except Exception as error:  # a broken installation may raise anything
         return Torch(error=_summarize_error(error))
     cuda = None if torch.version.cuda is None else str(torch.version.cuda)
     return Torch(
-        str(torch.__version__), cuda, device, torch.get_num_threads(), rates.float32, rates.bfloat16, rates.choice
+        str(torch.__version__),
+        cuda,
+        device,
+        torch.get_num_threads(),
+        rates.float32,
+        rates.bfloat16,
+        rates.choice,
+        obstacle=obstacle,
+        portable=portable.type if portable else "",
     )
 
 

@@ -9,7 +9,7 @@ import os
 import sys
 from pathlib import Path
 
-from anabranch.utils.platforms import exit_after
+from anabranch.utils.platforms import exit_after, rename
 
 
 def main(file: str, seconds: str, *mode: str) -> int:
@@ -55,7 +55,7 @@ def _probe_fault_tolerance() -> dict[str, object]:
 def _write(file: Path, content: dict[str, object]) -> None:
     partial = file.with_suffix(f".{os.getpid()}")
     partial.write_text(json.dumps(content), encoding="utf-8")
-    partial.replace(file)
+    rename(partial, file)
 
 
 if __name__ == "__main__":

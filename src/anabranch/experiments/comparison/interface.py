@@ -61,6 +61,7 @@ from anabranch.utils.formatting import quote_csv_field, split_names
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
 from anabranch.utils.output import print_plain
+from anabranch.utils.platforms import delete_file
 from anabranch.utils.status import logger, printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -89,7 +90,7 @@ def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[
     finally:
         if not marker.exists():
             with suppress(OSError):
-                path.unlink(missing_ok=True)
+                delete_file(path, missing_ok=True)
                 if created:
                     folder.rmdir()
 
@@ -155,7 +156,7 @@ def _store(content: pd.DataFrame | dict[str, Any], path: Path, *, must_match: bo
             else:
                 content.to_csv(file, index=False)
         if must_match and not (path.exists() and _hash_file(path) == _hash_file(partial)):
-            partial.unlink()
+            delete_file(partial)
             raise UsageError(
                 f"{path.parent} holds a comparison on different data. Pass the same data to resume it, or set `out` to "
                 "another directory."

@@ -183,9 +183,9 @@ class UserLoop(Objective):
         if is_dtensor(parameter):
             get_local_gradient(parameter).copy_(values)
         elif local is not None and local.is_sparse:
-            parameter.grad = values.to(parameter.dtype).to_sparse(local.sparse_dim())
+            parameter.grad = values.to(parameter).to_sparse(local.sparse_dim())
         elif local is None and index in self._sparse:
-            parameter.grad = values.to(parameter.dtype).to_sparse(1)
+            parameter.grad = values.to(parameter).to_sparse(1)
         elif (values.dtype, values.device, values.stride()) == (parameter.dtype, parameter.device, parameter.stride()):
             parameter.grad = values
         else:  # fused optimizers assume that a gradient has its parameter's memory format

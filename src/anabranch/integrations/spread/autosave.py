@@ -15,6 +15,7 @@ from anabranch.backup import SavedState, Uploader, finishing
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.spread.directory import LoopDirectory
 from anabranch.integrations.spread.workers import Workers
+from anabranch.seeding import global_generators
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import is_dtensor, to_local
@@ -190,14 +191,14 @@ class Autosave:
 
 def get_random_states(device: torch.device) -> list[Tensor]:
     """Return the states of torch's random number generators for the CPU and for `device`."""
-    return [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
+    return [generator.get_state() for generator in global_generators(device)]
 
 
 def set_random_states(states: list[Tensor], device: torch.device) -> None:
     """Restore what `get_random_states` has returned."""
-    torch.set_rng_state(states[0])
-    if device.type == "cuda" and len(states) > 1:
-        torch.cuda.set_rng_state(states[1], device)
+    for generator, state in zip(global_generators(device), states, strict=False):
+        if state.shape == generator.get_state().shape:  # Another kind of device has another generator.
+            generator.set_state(state)
 
 
 def shard_like(like: object, value: Any) -> Any:

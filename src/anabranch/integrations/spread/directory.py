@@ -21,7 +21,7 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.models import extra_state
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import check_local_path, make_folder, make_writable_folder
-from anabranch.utils.platforms import try_lock
+from anabranch.utils.platforms import delete_file, try_lock
 from anabranch.utils.tensorfile import write_tensors
 from anabranch.utils.torch_compat import to_local
 
@@ -121,7 +121,7 @@ class LoopDirectory:
         """Delete the files of `rank` in all but the newest checkpoints, which all processes must have written."""
         for number in self.list_numbers(rank)[_KEPT:]:
             with suppress(OSError):  # The last process removes the folder.
-                self.locate(number, rank).unlink()
+                delete_file(self.locate(number, rank))
                 self.locate(number, rank).parent.rmdir()
 
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import PrefixStore
@@ -30,6 +31,7 @@ from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
 from anabranch.integrations.spread.workers import is_tensor_parallel
 from anabranch.integrations.spread.wrappers import find_ddp_group
+from anabranch.models.flat import trained_parameters
 from anabranch.optim.factories import switches_weights
 from anabranch.seeding import get_script_seed
 from anabranch.sites import (
@@ -66,6 +68,7 @@ from anabranch.strategies.sync.shared_settings import (
     needs_equal_sites,
 )
 from anabranch.strategies.sync.site_state import SiteState
+from anabranch.utils import gpus
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
@@ -184,6 +187,8 @@ class ElasticOptions:
         name = processes.broadcast_text(self.find_name() or default_name)
         if processes.any(is_finished):
             return Site(name, processes, TorchCommunicator.single(), strategy)
+        if processes.rank == 0:
+            _report_unusable_gpu(trained_parameters(module)[0].device)
         job = _fetch_job_options(coordinator, name, processes, undo, may_start=self.plan.may_start)
         options, strategy = self._adopt(job, parsed, strategy)
         membership = options._open(coordinator, name, processes, module, strategy)
@@ -307,6 +312,13 @@ def choose_site_strategy(store: object, min_sites: int | None, deadline: float |
             check_fixed_options(min_sites, deadline, store)
             return "allreduce"
     return AUTO
+
+
+def _report_unusable_gpu(device: torch.device) -> None:
+    if device.type == "cuda" or (device.type == "cpu" and torch.version.cuda is None):
+        problem, remedy = gpus.find_obstacle(device.index or 0)
+        if problem:
+            notice(f"This site cannot train on its GPU, because {problem}. {remedy}")
 
 
 def _fetch_job_options(

@@ -19,9 +19,8 @@ from anabranch.optim.factories import step_needs_arguments, switches_weights
 from anabranch.optim.sharing import adopt_optimizers, share_optimizers
 from anabranch.optim.stored import join_class_names
 from anabranch.strategies import Task
+from anabranch.strategies.sync.contribution import Contribution, StepNotes
 from anabranch.strategies.sync.elastic_group import ElasticGroup
-from anabranch.strategies.sync.exact import Contribution
-from anabranch.strategies.sync.step_notes import StepNotes
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 
@@ -160,6 +159,7 @@ class LoopStepper:
         adopt_optimizers(self._optimizers, self._flat.parameters, self._sites.received_optimizer)
         self._sites.received_optimizer = None
         if self._received_weights is not None:
+            self._flat.is_outdated = False
             self._flat.weights.copy_(self._received_weights)
             self._flat.push()
             self._received_weights = None

@@ -43,7 +43,7 @@ from anabranch.integrations.spread.weight_edits import WeightEditDetector
 from anabranch.integrations.spread.wrappers import check_same_weights, has_newly_loaded_state
 from anabranch.strategies import Strategy, TaskState
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.registry.declaration import AUTO, capabilities_of
 from anabranch.strategies.runtime.task import get_roles
 from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.utils.notices import notice
@@ -113,7 +113,7 @@ class Runner:
         before_gradient = None if exchange.local_gradients else self._sync_before_gradient
         sparse = find_sparse_parameters(setup.module, self.flat.parameters)
         # A subclass may read a gradient after the step, and FSDP allocates the gradients itself.
-        in_place = self.built_in and self._capabilities.averages_gradients and not self.flat.is_sharded
+        in_place = self.built_in and self._capabilities.averages_gradients and not self.flat.is_separate
         self._loop = UserLoop(self.flat, self._optimizers[0], sparse, before_gradient, in_place=in_place)
         self._early, self._strategy = take_over_overlap(setup, self.flat, comm, strategy)
         self._status = StatusExchange(setup, number, self.flat, self._replicas, self._loop, self._early)
@@ -125,6 +125,9 @@ class Runner:
             sites.state.flat = self.flat
             self.stepper = LoopStepper(sites, self._loop, setup.module, self.flat, self._optimizers)
 
+        is_on_host = self.flat.weights.device != self.flat.parameters[0].device
+        # These strategies ask for the weights that they need, so the steps themselves copy none.
+        self._copies_on_demand = bool(sites and is_on_host and catalogue.name_of(strategy) in (AUTO, "allreduce"))
         self.idle_steps = 0
         self.has_ended = False
         self._is_waiting = False  # whether a hook runs within a wait for the other sites
@@ -258,7 +261,7 @@ class Runner:
     def state(self) -> dict[str, Tensor]:
         """Return a CPU copy of this rank's weights and strategy state for a checkpoint, without communicating."""
         if self._is_waiting and self._setup.elastic_group:
-            with self._setup.elastic_group.pausing() as replaced:
+            with self.flat.using(slice(None)), self._setup.elastic_group.pausing() as replaced:
                 return collect_state(self.task, self.edits, built_in=self.built_in) | replaced
         self.flat.pull(freeze=False)
         edits = copy.copy(self.edits)  # the loop may still undo its edits
@@ -298,6 +301,7 @@ class Runner:
 
         `has_equal_weights` says that all ranks already have the same weights, so the initial broadcast can be skipped.
         """
+        self.flat.is_outdated = False
         events = self._setup.events
         split = self._setup.split
         share = split and split.share
@@ -513,8 +517,11 @@ class Runner:
         return not (self._step_kind is StepKind.LOCAL and self.flat.is_separate)
 
     def _pull_for_step(self) -> None:
+        is_lazy = self._copies_on_demand and self.task.steps > 0
+        ends_exact_step = self.is_exact and self._loop.updating  # Its result is the common weights.
         # A GAN freezes each network during the other's step. With both in this runner, `_count_step` looks instead.
-        self.flat.pull(freeze=len(self._optimizers) == 1, values=self._needs_weights)
+        self.flat.pull(freeze=len(self._optimizers) == 1, values=ends_exact_step if is_lazy else self._needs_weights)
+        self.flat.is_outdated = is_lazy
 
     def _begin_first_step(self) -> None:
         """Handle weights or optimizer state that the user loaded between `spread` and the first step. Collective.

@@ -18,9 +18,12 @@ from anabranch.integrations.spread.wrappers import BufferBroadcast
 from anabranch.models.flat import FlatParameters
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.strategies.registry.declaration import AUTO, capabilities_of
+from anabranch.strategies.sync.outer import should_offload
 from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.utils.fields import DefaultFalse
+from anabranch.utils.portable import is_portable
+from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
     from anabranch.integrations.split.loop import LoopSplit
@@ -98,14 +101,18 @@ def flatten_parameters(
 ) -> tuple[FlatParameters, Strategy]:
     """Return `parameters` as one flat tensor, together with the strategy to run on it.
 
-    If `strategy` has `offload=True` and the model is in half precision on a GPU, the flat float32 copy is placed in CPU
-    memory. The returned strategy then has `offload=False`, because nothing is left for it to offload.
+    The flat tensor is a copy in host memory on a portable device. So it is on a GPU with `offload`, for a site of auto
+    and for a model in half precision. The returned strategy then has nothing left to offload.
     """
     device = parameters[0].device
     # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
     is_half = any(p.itemsize < torch.float32.itemsize for p in parameters)
     offloads = bool(catalogue.name_of(strategy)) and getattr(strategy, "offload", None) is True
     on_host = is_half and device.type == "cuda" and offloads
+    if setup.elastic_group and catalogue.name_of(strategy) == AUTO and device.type == "cuda":
+        on_host = should_offload(cast(Any, strategy).offload, [to_local(p) for p in parameters])
+        strategy = replace(cast(Any, strategy), offload=False)
+    on_host |= is_portable(device)
     flat = FlatParameters(
         parameters,
         master=True,
@@ -113,7 +120,7 @@ def flatten_parameters(
         fixed=find_cudnn_parameters(setup.module, parameters),
         on_host=on_host,
     )
-    return flat, replace(cast(Any, strategy), offload=False) if on_host else strategy
+    return flat, replace(cast(Any, strategy), offload=False) if on_host and offloads else strategy
 
 
 def take_over_overlap(

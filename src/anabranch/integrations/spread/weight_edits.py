@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from anabranch.models.flat import FlatParameters
+from anabranch.utils.copy_on_write import get_writable_address
 from anabranch.utils.torch_compat import to_local
 
 _SAMPLES_PER_PARAMETER = 16  # elements watched per parameter
@@ -120,7 +121,7 @@ class WeightEditDetector:
         if not self._flat.is_separate:
             return self._flat.weights[self._indices]
         shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
-        if (addresses := [x.data_ptr() for x in shards]) != self._addresses:
+        if (addresses := [get_writable_address(x) for x in shards]) != self._addresses:
             pairs = [(x.detach(), _select_samples(x)) for x in shards]
             self._addresses = addresses
             self._views = [x.as_strided((len(at),), (at.step,)) for x, at in pairs]

@@ -22,7 +22,7 @@ from anabranch.integrations.compat import (
     is_fsdp1_parameter,
     set_hidden_ddp_sync,
 )
-from anabranch.models.flat import check_device
+from anabranch.models.flat import DEVICE_MAP_REMEDY
 from anabranch.models.state import ModuleState, is_dense
 from anabranch.objectives.base import is_all_finite
 from anabranch.utils.copy_on_write import get_address
@@ -180,7 +180,10 @@ def check_module(module: nn.Module) -> None:
                 f"Parameter {name} is sharded by FullyShardedDataParallel (FSDP1), which spread does not support. "
                 "Shard the module with torch.distributed.fsdp.fully_shard (FSDP2) instead."
             )
-        check_device(parameter.device)
+        if parameter.is_meta and any(hasattr(part, "hf_device_map") for part in module.modules()):
+            raise UsageError(
+                f"device_map has moved {name} to the CPU or the disk, where it is hidden. {DEVICE_MAP_REMEDY}"
+            )
         if parameter.is_meta or isinstance(parameter, nn.UninitializedParameter):
             raise UsageError(
                 f"Parameter {name} is uninitialized or on the meta device. Initialize the module, or run one forward "

@@ -21,6 +21,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.utils.cores import using_threads
 from anabranch.utils.environment import get_processor_name
 from anabranch.utils.notices import notice
+from anabranch.utils.platforms import delete_file
 from anabranch.utils.torch_compat import find_onednn_linear
 
 PLAIN = "plain"
@@ -224,7 +225,7 @@ def _read_cached_choice(path: Path, dtype: torch.dtype) -> str | None:
         with suppress(UsageError):
             MatmulBackends.named(name := path.read_text(errors="replace"), dtype)
             return name
-        path.unlink()  # the cache entry is corrupt
+        delete_file(path)  # the cache entry is corrupt
     return None
 
 

@@ -19,6 +19,7 @@ from anabranch.objectives.evaluation.losses import ScoredBatch, WeightedMean, it
 from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, join_outputs
 from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, logits_of, loss_of
 from anabranch.types import Batch
+from anabranch.utils.portable import choose_sum_dtype
 from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
 
 EVAL_BATCH_SIZE = 2000  # examples in one forward pass of a built-in model
@@ -221,7 +222,7 @@ def squared_output_error(
             )
             if batch.y is not None:
                 target = batch.y if batch.y.dim() > 1 else F.one_hot(batch.y, output.shape[1])
-                squared += float((output - target).square_().sum(dtype=torch.float64))
+                squared += float((output - target).square_().sum(dtype=choose_sum_dtype(output)))
                 terms += output.numel()
     return squared, terms
 

@@ -49,6 +49,7 @@ from anabranch.strategies.runtime.task_state import (
     norm_to_scalar,
 )
 from anabranch.types import Batch, Step
+from anabranch.utils.copy_on_write import get_writable_address
 from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
@@ -238,7 +239,11 @@ class Task:
             rule = replace(rule, steps=self._by_steps.steps)
         is_full_model = len(weights) == len(self.objective.weights)
         layout = (self.objective.shapes(), self.objective.length) if is_full_model else (None, None)
-        if self._make_optimizer and is_full_model and weights.data_ptr() == self.objective.weights.data_ptr():
+        if (
+            self._make_optimizer
+            and is_full_model
+            and get_writable_address(weights) == get_writable_address(self.objective.weights)
+        ):
             self._ignores_optimizer = False
             optimizer = self._make_optimizer(rule, weights, *layout)
         else:

@@ -19,6 +19,7 @@ from anabranch.optim import FlatOptimizer
 from anabranch.strategies.runtime.roles import Role, TensorRoles
 from anabranch.strategies.runtime.shard import Shard, find_stream_position
 from anabranch.types import Step
+from anabranch.utils.copy_on_write import get_writable_address
 
 _READ_INTERVAL = 100  # steps
 Diverged = Callable[[str], Exception]
@@ -348,9 +349,11 @@ class Snapshot:
     def update(self) -> None:
         """Overwrite the snapshot with the model's current weights, buffers and state."""
         state = self._objective.state()
-        in_state = {tensor.data_ptr() for tensor in state.values()}
+        in_state = {get_writable_address(tensor) for tensor in state.values()}
         tensors = {"weights": self._objective.weights} | {_STATE + name: tensor for name, tensor in state.items()}
-        tensors |= {str(n): x for n, x in enumerate(self._objective.buffers()) if x.data_ptr() not in in_state}
+        tensors |= {
+            str(n): x for n, x in enumerate(self._objective.buffers()) if get_writable_address(x) not in in_state
+        }
         self.tensors.clear()  # frees the old copies first
         self.tensors |= {name: tensor.detach().clone() for name, tensor in tensors.items()}
 

@@ -16,6 +16,7 @@ The sites of `auto` may begin with exact steps (`exact.py`), after each of which
 """
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, NamedTuple, Protocol
@@ -39,6 +40,7 @@ from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import compute_example_weight
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
+from anabranch.utils.zeros import is_zero
 
 if TYPE_CHECKING:
     from anabranch.strategies.sync.site_mean import SiteMean
@@ -165,8 +167,19 @@ class _Merge:
         if not self._status:  # A checkpoint from within a wait has dropped its update.
             self._shift.zero_()
         if may_change or self._chooser.choice.outer_momentum:
-            self._velocity = torch.zeros_like(self._common)  # v
-            task.keep("momentum", self._velocity, scope="replicated", role="outer state")
+            self._velocity = self._common.new_zeros(()).expand_as(self._common)  # v, which takes no memory while unused
+            task.keep_all("momentum", {"": self._velocity}, scope="replicated", role="outer state")
+            if not all(map(is_zero, task.restored_tensors("momentum").values())):
+                self._allocate_velocity()
+
+    def _allocate_velocity(self) -> None:
+        if self._velocity.stride() == (0,):
+            self._velocity = self._common.new_zeros(len(self._common))
+            self._task.keep("momentum", self._velocity, scope="replicated", role="outer state")
+
+    def _using_part(self, *, writes: bool = False) -> AbstractContextManager[None]:
+        sites = self._task.sites
+        return sites.using_weights(self._part, writes=writes) if sites else nullcontext()
 
     @property
     def _part(self) -> slice:
@@ -213,7 +226,8 @@ class _Merge:
         self._turn = turn
         self._stored_turn.copy_(torch.tensor(turn, device="cpu"))
         part = self._part
-        subtract(self._common[part], self._w[part].to(self._shift.device), out=self._shift[part])  # 1
+        with self._using_part():
+            subtract(self._common[part], self._w[part].to(self._shift.device), out=self._shift[part])  # 1
         self._status.fill_(UPDATE_IN_FLIGHT)
         self._start_mean()
 
@@ -259,6 +273,7 @@ class _Merge:
         part = self._part
         choice = self._chooser.choice
         if momentum := choice.outer_momentum:  # 3
+            self._allocate_velocity()
             update.add_(self._velocity[part].mul_(momentum).add_(update), alpha=momentum)
         update.mul_(choice.outer_learning_rate)
         self._common[part] -= update  # 4
@@ -271,7 +286,8 @@ class _Merge:
     def _receive(self) -> None:
         self.settle()
         if self._status:
-            self._add_shift(self._w)  # 5
+            with self._using_part(writes=True):
+                self._add_shift(self._w)  # 5
             self._shift[self._part] = 0
             self._status.zero_()
             if self._task.sites:

@@ -61,7 +61,7 @@ class Closing:
             if mesh is None:
                 return Equalized(), []
             compare = partial(find_corrections, fragments=fragments, spans=spans)
-            corrections = [each for of_link in mesh.map(compare) for each in of_link] if mesh.layout else []
+            corrections = [each for of_link in mesh.map(compare) for each in of_link]
             return self._equalize(entries, mesh), corrections
 
         proposal = self._statistics.add_to(Proposal(arrival, 0, sums, share), holders, self._weight)

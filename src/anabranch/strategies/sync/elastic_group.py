@@ -10,7 +10,7 @@ import threading
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -46,7 +46,7 @@ from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.strategies.sync.closing import Closing
-from anabranch.strategies.sync.exact import Contribution, Stepper
+from anabranch.strategies.sync.contribution import Contribution, NotesExchange, StepNotes, Stepper
 from anabranch.strategies.sync.interruption import Interruption
 from anabranch.strategies.sync.job_steps import JobSteps
 from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
@@ -55,7 +55,7 @@ from anabranch.strategies.sync.round_work import RoundWork
 from anabranch.strategies.sync.site_mean import SiteMean
 from anabranch.strategies.sync.site_state import SiteState
 from anabranch.strategies.sync.site_statistics import SiteStatistics
-from anabranch.strategies.sync.step_notes import NotesExchange, StepNotes
+from anabranch.utils.portable import wait_for
 
 _MODULE = "module state."
 _LOOP = "loop state"
@@ -191,7 +191,7 @@ class ElasticGroup:
         self._roles = roles
         self.interruption = Interruption(task, roles)
         self._spans = list[range]()
-        self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if x.is_cuda), None)
+        self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if not x.is_cpu), None)
         share = task.shard.share
         self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
         self._work = RoundWork(lambda: self.membership.background_seconds)
@@ -226,7 +226,7 @@ class ElasticGroup:
     def set_exact(self, *, is_exact: bool) -> None:
         """Let the following steps be exact or local."""
         self.steps.is_exact = is_exact
-        self.membership.protocol.transfer.replays_slowly = is_exact and not self.steps.skips_idle
+        self.membership.report_replays(are_slow=is_exact and not self.steps.skips_idle)
 
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
@@ -477,7 +477,7 @@ class ElasticGroup:
         """Wait for the GPU, whose work would otherwise pass for that of a round, or for a wait for the other sites."""
         if self._gpu is not None:
             with self._work.counting(is_counted=False):
-                torch.cuda.current_stream(self._gpu).synchronize()
+                wait_for(self._gpu)
 
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""
@@ -491,7 +491,12 @@ class ElasticGroup:
         """
         self.follow_commit()
         if self.membership.is_left_out or self.membership.is_following:
-            self._task.objective.weights.copy_(self.get_common_weights())
+            with self.using_weights(slice(None), writes=True):
+                self._task.objective.weights.copy_(self.get_common_weights())
+
+    def using_weights(self, span: slice, *, writes: bool = False) -> AbstractContextManager[None]:
+        """Return a context in which that `span` of the flat weights is current, as `FlatParameters.using` describes."""
+        return self.state.flat.using(span, writes=writes) if self.state.flat else nullcontext()
 
     def get_common_weights(self, _: object = None) -> Tensor:
         """Return a copy of the weights [P] that all sites have after the last round."""

@@ -7,6 +7,7 @@ import json
 import math
 import zlib
 from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -16,6 +17,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import CommunicationError
 from anabranch.objectives.sharing import find_statistics
+from anabranch.utils.copy_on_write import is_identical
 
 Kind = Literal["weights", "statistic", "buffer", "cache", "counter"]
 """Weights and batch-norm statistics are averaged. A mean of masks or queues is wrong, so the first worker's stay."""
@@ -59,6 +61,17 @@ def add_checksums(entries: Mapping[str, Entry]) -> dict[str, Entry]:
     return {name: each._replace(checksum=1 + value + each.value.numel()) for (name, each), value in hashes}
 
 
+def differs_by_dtype(own: Tensor | None, other: Tensor) -> bool:
+    """Return whether two tensors have different floating-point dtypes, and the same values up to their rounding."""
+    if own is None or own.dtype == other.dtype or own.shape != other.shape:
+        return False
+    if not (own.is_floating_point() and other.is_floating_point()):
+        return False
+    limits = [torch.finfo(x.dtype) for x in (own, other)]
+    tolerances = (max(each.eps for each in limits), max(each.tiny for each in limits))
+    return torch.allclose(own.cpu().double(), other.cpu().double(), *tolerances)
+
+
 def combine_checksums(entries: Mapping[str, Entry]) -> int:
     """Return one checksum for all `entries`."""
     return zlib.crc32(json.dumps(sorted((name, x.checksum) for name, x in entries.items() if x.checksum)).encode())
@@ -90,6 +103,12 @@ def equalize(comm: Communicator, entries: Mapping[str, Entry], weight: float) ->
     }
     values |= _average(comm, variances, share)
     values |= _copy_from_first(comm, {name: first[name] for name in copied}, entries)
+    if mixed := [name for name in copied if len({each[name].dtype for each in lists}) > 1]:
+        pairs = [(entries[name].value, values[name]) for name in mixed]
+        agrees = torch.tensor([differs_by_dtype(*pair) or is_identical(*pair) for pair in pairs], device="cpu")
+        for name in compress(mixed, _gather(comm, agrees.int()).all(0).tolist()):
+            copied.remove(name)
+            del values[name]
     return Equalized(
         values,
         [name for name in averaged if first[name].kind == "weights"],

@@ -12,7 +12,7 @@ examples of its own takes the step too, and so does a newcomer for each round th
 
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -24,45 +24,12 @@ from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.strategies.sync.contribution import Contribution, StepNotes
 from anabranch.strategies.sync.rounds import Rounds
-from anabranch.strategies.sync.step_notes import StepNotes
 from anabranch.types import Batch, Step
 
 if TYPE_CHECKING:
     from anabranch.strategies.sync.elastic_group import ElasticGroup
-
-
-class Contribution(NamedTuple):
-    """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
-
-    `examples` is the size of its batch, or 0 for the usual one.
-    """
-
-    gradient: Tensor
-    notes: StepNotes
-    is_counted: bool
-    examples: int = 0
-
-
-class Stepper(Protocol):
-    """The source of a site's gradients, and its optimizer.
-
-    Attributes:
-        suits_exact: Whether `auto` may take exact steps.
-        needs_exact: Whether it must.
-    """
-
-    suits_exact: bool
-    needs_exact: bool
-
-    def compute(self, batch: Batch) -> Contribution:
-        """Return the site's contribution to the step on `batch`."""
-
-    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
-        """Take the step with the `mean` gradient, or without one let it pass. Return it if the site has trained."""
-
-    def export_optimizer(self) -> Mapping[str, Tensor]:
-        """Return the optimizer's state for a newcomer, as `optim/sharing.py` describes."""
 
 
 class TaskStepper:
@@ -96,7 +63,9 @@ class TaskStepper:
         if mean is None:
             self._optimizer.advance_step()
         else:
+            self._optimizer.must_match_other_devices = True
             self._optimizer.step(mean, notes.unused)
+            self._optimizer.must_match_other_devices = False
         if self._loss is not None:
             return self._task.step(self._loss, batch)
         self._optimizer.take_norm()

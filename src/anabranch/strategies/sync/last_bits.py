@@ -1,7 +1,8 @@
-"""The removal of rounding differences between the common weights of unequal sites, at the end of a job.
+"""The removal of rounding differences between the common weights of the sites, at the end of a job.
 
-torch's kernels round the last few elements of a tensor differently from the rest, and the shards of unequal sites end
-in different places. So the sites compare a checksum of each block, and take the blocks that differ from the oldest.
+Devices round differently. torch's kernels also treat the last few elements of a tensor differently, and the shards of
+unequal sites end in different places. So the sites compare a checksum of each block, and take the blocks that differ
+from the oldest.
 """
 
 import zlib

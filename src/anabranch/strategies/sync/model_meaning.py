@@ -14,11 +14,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.comm.base import Op
-from anabranch.sites import Property, shorten
+from anabranch.sites import FROZEN_PROPERTY, Property, shorten
 from anabranch.strategies.sync.checksums import project_values
 from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
 
 _MAX_FROZEN = 5000
+_SAMPLED_ROWS = 1 << 13
+_SAMPLED_VALUES = 1 << 18
 _MAX_FIELDS = 500
 # These say how a model was stored, initialized or regularized, or what it returns. A Trainer sets some by itself.
 _IGNORED_FIELD = re.compile(
@@ -82,15 +84,32 @@ def _describe_frozen(
         first_row = 0
         if is_dtensor(p) and is_by_rows:
             first_row = math.ceil(len(p) / p.device_mesh.size()) * p.device_mesh.get_local_rank()
-        projections.append(project_values(to_local(p), first_row))
+        projections.append(_summarize(to_local(p), first_row, p.shape))
     sums = torch.stack(projections)
     if any(map(is_dtensor, frozen.values())):
         reduce(sums, "sum")
-    names = [f"the frozen parameter {name}" for name in frozen]
-    properties: dict[str, Property] = dict(zip(names, sums[:_MAX_FROZEN].tolist(), strict=False))
+    names = [FROZEN_PROPERTY + name for name in frozen]
+    precisions = [torch.finfo(p.dtype).eps if p.is_floating_point() else 0.0 for p in frozen.values()]
+    rows = [[*row, precision] for row, precision in zip(sums[:_MAX_FROZEN].tolist(), precisions, strict=False)]
+    properties: dict[str, Property] = dict(zip(names, rows, strict=False))
     if len(names) > _MAX_FROZEN:
-        properties[f"{names[_MAX_FROZEN]} or a later one"] = sums[_MAX_FROZEN:].sum(0).tolist()
+        rest = [*sums[_MAX_FROZEN:].sum(0).tolist(), max(precisions[_MAX_FROZEN:])]
+        properties[f"{names[_MAX_FROZEN]} or a later one"] = rest
     return properties
+
+
+def _summarize(shard: Tensor, first_row: int, shape: torch.Size) -> Tensor:
+    """Return projections and the squared norm of a `shard` of a tensor with that `shape`. Those of all shards add up.
+
+    They cover evenly spaced rows of a large tensor, so that the time does not grow with its size.
+    """
+    rows = torch.atleast_1d(shard.detach().to_dense())
+    stride = max(1, shape[:1].numel() // _SAMPLED_ROWS, shape.numel() // _SAMPLED_VALUES)
+    sample = rows[-first_row % stride :: stride].cpu()
+    square = (
+        sample.to(torch.complex64 if sample.is_complex() else torch.float32).abs().nan_to_num(0, 0).double().square()
+    )
+    return torch.cat([project_values(sample, -(-first_row // stride)), square.sum().view(1)])
 
 
 def _list_configuration(module: nn.Module) -> Iterator[tuple[str, Property]]:

@@ -12,7 +12,7 @@ With W the common weights, and W_i those of replica i of N after a round that st
 weighted by the replicas' numbers of examples.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -29,8 +29,12 @@ from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import Averager, check_not_model_parallel
 from anabranch.types import Step
-from anabranch.utils.fields import option
+from anabranch.utils.fields import DefaultFalse, option
 from anabranch.utils.pieces import iter_slices
+
+_TRAINING_COPIES = 3  # of the weights: a gradient, and the two moments of Adam
+_STATE_COPIES = 5
+_STATE_SHARE = 0.1
 
 
 class OuterOptions(Protocol):
@@ -150,6 +154,19 @@ def offload_option(default: int, default_text: str) -> Any:
         "temporary files if the model has 32 MB or more",
         default_text=default_text,
     )
+
+
+def should_offload(option: int, weights: Sequence[Tensor]) -> bool:
+    """Return whether a site of `auto` keeps its state for these `weights` on the host. `option` is the user's choice.
+
+    The memory of the activations is not known yet, so the state may take only a small share of what is left for them.
+    """
+    device = weights[0].device
+    if not isinstance(option, DefaultFalse) or device.type != "cuda":
+        return bool(option)
+    free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    left = free - _TRAINING_COPIES * sum(x.nbytes for x in weights)
+    return _STATE_COPIES * torch.float32.itemsize * sum(x.numel() for x in weights) > _STATE_SHARE * left
 
 
 def copy_weights(w: Tensor, *, offload: bool) -> Tensor:

@@ -90,13 +90,19 @@ def needs_equal_sites(strategy: Any, module: torch.nn.Module, coordinator: objec
     return is_special or not is_divided_by_rows(module)
 
 
+def _describe_dtype(parameter: torch.Tensor) -> str:
+    """Return the dtype, as far as the sites must agree on it. They compare the values of a frozen parameter."""
+    is_free = parameter.is_floating_point() and not parameter.requires_grad and parameter.dtype != torch.float64
+    return "float" if is_free else str(parameter.dtype).removeprefix("torch.")
+
+
 def describe_module(module: torch.nn.Module) -> dict[str, str]:
     """Return the types and shapes of the parameters of `module`, however the sites divide its rows."""
     is_by_rows = is_divided_by_rows(module)
     sizes = [x.numel() * max(x.itemsize, torch.float32.itemsize) for x in list_statistics(module)]
     statistics = {"the size of the batch-norm statistics": f"{sum(sizes):,} bytes"} if sizes else {}
     return statistics | {
-        f"the parameter {name}": f"{str(p.dtype).removeprefix('torch.')} {list(p.shape)}"
+        f"the parameter {name}": f"{_describe_dtype(p)} {list(p.shape)}"
         + "".join(f" {placement}" for placement in (() if is_by_rows else getattr(p, "placements", ())))
         + ("" if p.requires_grad else " frozen")
         for name, p in list_parameters(module).items()

@@ -15,7 +15,7 @@ from anabranch.models.flat import FlatParameters, trained_parameters
 from anabranch.models.state import Baseline, ModuleState, is_dense
 from anabranch.objectives.sharing import find_statistics
 from anabranch.sites import SiteProcesses
-from anabranch.strategies.sync.equalizing import Entry, Kind, add_checksums
+from anabranch.strategies.sync.equalizing import Entry, Kind, add_checksums, differs_by_dtype
 from anabranch.strategies.sync.model_meaning import list_parameters, remove_wrappers
 from anabranch.utils.torch_compat import copy_whole, get_buffer_table, is_dtensor, is_persistent, to_local, to_whole
 
@@ -120,7 +120,7 @@ class SiteState:
                 copy_whole(parameter, tensors[name])
         buffers = dict[str, Tensor]()
         for name, (path, buffer, is_saved) in self._list_buffers().items():
-            if name not in tensors:
+            if name not in tensors or differs_by_dtype(buffer, tensors[name]):
                 continue
             if is_dtensor(buffer):
                 copy_whole(buffer, tensors[name])

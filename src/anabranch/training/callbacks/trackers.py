@@ -4,7 +4,6 @@ import importlib
 import importlib.util
 import itertools
 import re
-import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,6 +19,7 @@ from anabranch.training.run_directory import RunDirectory, read_record
 from anabranch.types import Step
 from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
+from anabranch.utils.platforms import delete_tree
 
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
@@ -89,7 +89,7 @@ class TensorBoardWriter(Callback):
         self._previous: tuple[str, float] = ("", 0.0)  # task name and elapsed seconds of the previous epoch
         self._epochs = 0
         try:
-            shutil.rmtree(folder, ignore_errors=True)
+            delete_tree(folder, ignore_errors=True)
             make_folder(folder)
             self._writer = _writer(folder)
         except OSError as error:

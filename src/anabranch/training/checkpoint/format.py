@@ -30,7 +30,6 @@ import errno
 import hashlib
 import json
 import os
-import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -42,7 +41,7 @@ from anabranch.errors import CheckpointError, StorageError, UsageError, flag
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.formatting import format_name_list
-from anabranch.utils.platforms import rename, sync_folder
+from anabranch.utils.platforms import delete_tree, rename, sync_folder
 
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
 FORMAT = 4
@@ -94,7 +93,7 @@ def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
     """
     write_json(partial / "state.json", content)
     try:
-        shutil.rmtree(final, ignore_errors=True)
+        delete_tree(final, ignore_errors=True)
         rename(partial, final)
         sync_folder(final.parent)
         outdated = list_checkpoints(final.parent)[:-CHECKPOINTS_KEPT]
@@ -102,10 +101,10 @@ def publish(partial: Path, final: Path, content: dict[str, Any]) -> None:
         time_limited = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
         for old in outdated:
             if old != time_limited and not is_kept(old):
-                shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
+                delete_tree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
         for damaged in final.parent.glob(f"*{DAMAGED_SUFFIX}"):
             if damaged.stem.isdecimal():
-                shutil.rmtree(damaged, ignore_errors=True)
+                delete_tree(damaged, ignore_errors=True)
     except OSError as error:
         raise storage_error(final, error) from error
 
@@ -147,7 +146,7 @@ def check_checkpoints_can_be_written(directory: RunDirectory) -> None:
         ) from error
     finally:
         for folder in (first, second):
-            shutil.rmtree(folder, ignore_errors=True)  # NFS may refuse that for a while, which does no harm.
+            delete_tree(folder, ignore_errors=True)  # NFS may refuse that for a while, which does no harm.
         if is_new:
             with suppress(OSError):
                 directory.checkpoints.rmdir()
@@ -189,11 +188,11 @@ def delete_checkpoint(checkpoint: Path) -> None:
     """Delete `checkpoint`. It is renamed first, so that a kill leaves no incomplete one in the list."""
     hidden = checkpoint.with_name(f".{checkpoint.name}.partial")
     try:
-        shutil.rmtree(hidden, ignore_errors=True)
+        delete_tree(hidden, ignore_errors=True)
         rename(checkpoint, hidden)
     except OSError as error:
         raise storage_error(checkpoint, error) from error
-    shutil.rmtree(hidden, ignore_errors=True)  # A reader on NFS keeps its files. The next save tries again.
+    delete_tree(hidden, ignore_errors=True)  # A reader on NFS keeps its files. The next save tries again.
 
 
 def annotate(checkpoint: Path, **entries: object) -> None:

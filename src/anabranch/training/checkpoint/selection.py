@@ -1,7 +1,6 @@
 """Choosing the checkpoint from which a run resumes: the newest one whose files match their checksums."""
 
 import json
-import shutil
 from pathlib import Path
 
 from anabranch.comm.base import Communicator
@@ -12,7 +11,7 @@ from anabranch.training.checkpoint.format import DAMAGED_SUFFIX, find_damage, re
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import storage_error
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import rename
+from anabranch.utils.platforms import delete_tree, rename
 
 
 def select_checkpoint(run: RunDirectory, comm: Communicator | None = None) -> Path | None:
@@ -74,7 +73,7 @@ def _describe(damaged: dict[Path, str]) -> str:
 def _set_aside(checkpoint: Path) -> None:
     renamed = checkpoint.with_suffix(DAMAGED_SUFFIX)
     try:
-        shutil.rmtree(renamed, ignore_errors=True)
+        delete_tree(renamed, ignore_errors=True)
         rename(checkpoint, renamed)
     except OSError as error:
         raise storage_error(renamed, error) from error

@@ -5,7 +5,6 @@ all ranks publishes the checkpoint. A rank that fails removes the unpublished di
 """
 
 import json
-import shutil
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -19,7 +18,7 @@ from torch import Tensor
 from anabranch.errors import StorageError
 from anabranch.training.checkpoint.format import compute_checksum, publish
 from anabranch.utils.files import make_folder, storage_error
-from anabranch.utils.platforms import rename
+from anabranch.utils.platforms import delete_file, delete_tree, rename
 from anabranch.utils.tensorfile import write_tensors
 
 Files = dict[str, dict[str, Tensor]]
@@ -82,7 +81,7 @@ class Write:
     def _fail(self, error: StorageError, reason: BaseException | None = None) -> None:
         is_cause = not isinstance(reason, FileNotFoundError)  # Another rank has failed, and removed the directory.
         self._outcome.update({"problem": error.args[0], "is_cause": is_cause})
-        shutil.rmtree(self._partial, ignore_errors=True)
+        delete_tree(self._partial, ignore_errors=True)
 
     def run(self, files: Files) -> None:
         """Write and sync `files` now. Each is removed from the dict once it is written, which frees a staged copy."""
@@ -125,7 +124,7 @@ class Write:
         rename(draft, receipts[self._rank])
         try:
             contents = [json.loads(path.read_bytes()) for path in reversed(receipts)][::-1]
-            receipts[0].unlink()  # If several ranks have found all receipts, only one can do this.
+            delete_file(receipts[0])  # If several ranks have found all receipts, only one can do this.
         except OSError:  # Another rank publishes, at the latest in `conclude`.
             return
         self._publish(contents[0], contents)
@@ -133,7 +132,7 @@ class Write:
     def _publish(self, content: dict[str, Any], outcomes: list[Any]) -> None:
         for receipt in self._partial.glob("rank-*.json"):
             with suppress(OSError):
-                receipt.unlink()
+                delete_file(receipt)
         files = {name: checksum for outcome in outcomes for name, checksum in outcome["files"].items()}
         publish(self._partial, self.final, content | {"files": files})
         self._outcome["published"] = True
@@ -170,7 +169,7 @@ class Write:
         failures = [outcome for outcome in (*outcomes, self._outcome) if outcome["problem"]]
         if not failures:
             return ""
-        shutil.rmtree(self._partial, ignore_errors=True)
+        delete_tree(self._partial, ignore_errors=True)
         return max(failures, key=lambda outcome: outcome["is_cause"])["problem"]
 
 
@@ -188,4 +187,4 @@ def wait_for_writes(folder: Path) -> None:
 def remove_partial_checkpoints(folder: Path) -> None:
     """Remove what a killed run left unpublished in `folder`. Its receipts could pass for those of a new checkpoint."""
     for partial in folder.glob(".[0-9]*.partial"):
-        shutil.rmtree(partial, ignore_errors=True)
+        delete_tree(partial, ignore_errors=True)

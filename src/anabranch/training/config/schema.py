@@ -32,11 +32,12 @@ from anabranch.training.config.parallel import RankLayout, format_momentum_free_
 from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, option, options_of
 from anabranch.utils.formatting import split_names
 from anabranch.utils.plain_values import to_plain
+from anabranch.utils.portable import find_portable
 
 StopRule = Literal["epochs", "convergence"]
 KeepPolicy = Literal["last", "best"]
 DtypeOption = Literal["auto", Precision]
-Device = Literal["auto", "cpu", "cuda"]
+Device = Literal["auto", "cpu", "cuda", "mps", "xpu"]
 DefaultsMode = Literal["auto", "suited", "plain"]
 BiasStart = Literal["zero", "data"]
 LayerObjective = Literal["contrastive", "denoising"]
@@ -306,7 +307,8 @@ class TrainingOptions:
     device: Device = option("cpu", resumable=True, local=True)
     """Device to train on.
     cuda: one GPU per process; simulated workers share one GPU.
-    auto: cuda if torch finds a GPU, otherwise cpu."""
+    mps, xpu: Apple's or Intel's GPU, for one worker with a language model or your own module.
+    auto: a GPU if torch can use one, otherwise cpu."""
     epoch_steps: tyro.conf.Suppress[int | None] = option(None, least=1)
     """The steps in an epoch of a job's first site, if this site has another number. It takes as many steps in all."""
 
@@ -328,6 +330,8 @@ class TrainingOptions:
     @property
     def torch_device(self) -> torch.device:
         """The `device` option as a `torch.device`. It must already be resolved from "auto"."""
+        if self.device == "auto" and (portable := find_portable()):
+            return portable
         if self.device == "auto":
             raise ValueError(
                 "device is still 'auto', but 'cpu' or 'cuda' is needed. Call `resolve_device` on the config first."

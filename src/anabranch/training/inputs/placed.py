@@ -12,6 +12,7 @@ from anabranch.data.examples import Rows, cast_ids
 from anabranch.data.tensors import batch_to_device, tensor_to_device
 from anabranch.data.wrapped_rows import WrappedRows
 from anabranch.types import Batch
+from anabranch.utils.portable import is_portable
 
 MAX_MEMORY_FRACTION = 0.5  # examples may use this fraction of a GPU's free memory; the rest is left for the model
 
@@ -116,6 +117,6 @@ def _get_device_copy(examples: Examples, device: torch.device) -> DeviceExamples
 
 def _fits_in_memory(examples: Examples, device: torch.device) -> bool:
     if device.type != "cuda":
-        return True
+        return not is_portable(device)  # Its free memory is not known.
     free, _ = torch.cuda.mem_get_info(device)
     return len(examples) * examples.width * examples.features.element_size() <= MAX_MEMORY_FRACTION * free

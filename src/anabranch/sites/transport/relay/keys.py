@@ -11,7 +11,6 @@ import datetime
 import hashlib
 import json
 import secrets
-import shutil
 import ssl
 import tempfile
 from collections.abc import Iterator
@@ -26,7 +25,7 @@ from anabranch.sites.transport.relay.tokens import SECRET_BYTES, Token, encode_b
 from anabranch.utils.files import storage_error
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import IS_WINDOWS, rename
+from anabranch.utils.platforms import IS_WINDOWS, delete_tree, rename
 
 SERVER_NAME = "anabranch-coordinator"
 """The name in the certificate, for clients that cannot pin its hash, such as curl and Prometheus."""
@@ -162,9 +161,9 @@ class KeyFolder:
         try:
             _write_private(partial / self._key.name, key)
             _write_private(partial / self.certificate.name, certificate)
-            partial.rename(self._key.parent)
+            rename(partial, self._key.parent)
         except OSError:
-            shutil.rmtree(partial, ignore_errors=True)
+            delete_tree(partial, ignore_errors=True)
             if self._key.exists():
                 return False
             raise

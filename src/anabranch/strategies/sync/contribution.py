@@ -1,7 +1,7 @@
-"""What the sites of an exact step tell each other beside their gradients. It adds no round trip."""
+"""A site's contribution to an exact step: its gradient, and notes that travel beside it in the same round trip."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor
 from anabranch.comm.base import SizedTag
 from anabranch.sites import Mean, Mesh, Proposal, Replay, SiteProcesses
 from anabranch.strategies.sync.site_statistics import start_gathering
+from anabranch.types import Batch, Step
 
 _TAG = SizedTag(114)
 _NAME = "notes"
@@ -27,6 +28,39 @@ class StepNotes(NamedTuple):
     unused: Sequence[int] = ()
     overflow: bool = False
     settings: Sequence[float] = ()
+
+
+class Contribution(NamedTuple):
+    """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
+
+    `examples` is the size of its batch, or 0 for the usual one.
+    """
+
+    gradient: Tensor
+    notes: StepNotes
+    is_counted: bool
+    examples: int = 0
+
+
+class Stepper(Protocol):
+    """The source of a site's gradients, and its optimizer.
+
+    Attributes:
+        suits_exact: Whether `auto` may take exact steps.
+        needs_exact: Whether it must.
+    """
+
+    suits_exact: bool
+    needs_exact: bool
+
+    def compute(self, batch: Batch) -> Contribution:
+        """Return the site's contribution to the step on `batch`."""
+
+    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
+        """Take the step with the `mean` gradient, or without one let it pass. Return it if the site has trained."""
+
+    def export_optimizer(self) -> Mapping[str, Tensor]:
+        """Return the optimizer's state for a newcomer, as `optim/sharing.py` describes."""
 
 
 class NotesExchange:
