@@ -139,9 +139,13 @@ class _Clock(anabranch.Callback):
         self.times: Times = []
         self.losses = list[float]()
         self._run, self._site, self._began, self._hook = run, site, math.inf, None
+        self._round_ended = math.inf
+        self._optimizer_seconds = 0.0
 
     def on_step(self, _: str, step: Any) -> None:
         self.losses.append(float(step.loss))
+        self._optimizer_seconds = max(0, time.monotonic() - self._round_ended)
+        self._round_ended = math.inf
         if self._run.pace:
             self._sleep(step.examples)
             self._hook = nn.modules.module.register_module_forward_pre_hook(self._begin_step)
@@ -153,17 +157,22 @@ class _Clock(anabranch.Callback):
         self._began = -math.inf
 
     def pace_gradients(self) -> None:
-        """In this process, sleep before the round of an exact step, which the pace would otherwise hide."""
+        """In this process, sleep before the round of an exact step, which the pace would otherwise hide.
+
+        The pace includes the optimizer, as at one site. That runs after the round, and so shortens the next sleep.
+        """
         average = ElasticGroup.average_gradient
 
         def sleep_and_average(sites: ElasticGroup, own: Any, *arguments: Any) -> Any:
             self._sleep(own.examples)
-            return average(sites, own, *arguments)
+            result = average(sites, own, *arguments)
+            self._round_ended = time.monotonic()
+            return result
 
         ElasticGroup.average_gradient = sleep_and_average
 
     def _begin_step(self, *_: object) -> None:
-        self._began = time.monotonic()
+        self._began = time.monotonic() - self._optimizer_seconds
         self._hook.remove()
 
     def on_task_end(self, _: str) -> None:

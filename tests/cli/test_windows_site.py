@@ -17,7 +17,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.skipif(not WINDOWS, reason="run
 
 def test_killed_windows_site_returns_with_the_same_command_and_ends_with_the_weights_of_linux(tmp_path, request):
     def start(python, arguments):
-        process = subprocess.Popen([python, "-m", "anabranch", *arguments.split()], cwd=tmp_path, stdin=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [python, "-m", "anabranch", *arguments.split()], cwd=tmp_path, stdin=subprocess.DEVNULL
+        )
         request.addfinalizer(process.wait)
         request.addfinalizer(process.kill)
         return process

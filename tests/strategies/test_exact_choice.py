@@ -16,6 +16,7 @@ DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
         ({}, {}, "allreduce --compress none"),
         ({}, {"compress": "int8"}, "allreduce --compress int8"),
         (DISTANT | {"sites": 8}, {}, "allreduce --compress fp4"),
+        (DISTANT | {"sites": 8, "optimizer": "muon"}, {}, "allreduce --compress int8"),
         (DISTANT | {"weights": 10**8}, {}, "streaming"),
         (DISTANT | {"weights": 10**8, "must_be_exact": True, "is_split": False}, {}, "allreduce --compress fp4"),
         ({"is_split": False}, {}, "streaming"),

@@ -52,8 +52,10 @@ _MAX_RATES = {"muon": 1.7, "sgd": 1.3}
 
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
-_EXACT_CODECS = (NONE, "fp4")
+_EXACT_CODECS = (NONE, "int8", "fp4")
 _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two to eight sites
+_EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
+_FINE_CODEC_LOSS = 0.005  # keeps a codec of eight bits out unless it saves some time
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
@@ -69,8 +71,8 @@ _SPLIT_LEAST_WASTE = 0.02
 _SPLIT_WASTE_PER_STEP = 0.01  # of the period, for two sites
 _SPLIT_CHEAP_STEPS = 8  # Over the number of sites, this many steps of a period waste only half as much.
 _SPLIT_SIGN_WASTE = {"muon": 0.03}  # of one bit per value, beside the longer period that its residual amounts to
-# Whole runs on four and eight sites have wasted at least this many times the fit. That matters against exact steps.
-_WHOLE_RUN_WASTE = 2
+# Whole runs on four and eight sites have wasted about this many times the fit. That matters against exact steps.
+_WHOLE_RUN_WASTE = 3
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
 _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
@@ -186,7 +188,8 @@ def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
     if not (choices := list_exact(guess, given)):
         return None
     is_small = count_round_bytes(guess.weights, 2, choices[0]) < _NEGLIGIBLE_SECONDS * guess.bytes_per_second
-    choice = choices[0] if is_small else choices[-1]
+    harmless = [each for each in choices if _predict_codec_loss(each.compress, guess.optimizer) <= _EXACT_CODEC_LOSS]
+    choice = harmless[-1] if harmless and not is_small else choices[0]
     budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
     return choice if guess.must_be_exact or is_small or _TRIAL_ROUNDS * predict_wait(guess, choice) < budget else None
 
@@ -274,11 +277,19 @@ def _compute_shortness(conditions: Conditions) -> float:
     return _FITTED_STEPS / min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
 
 
+def _predict_codec_loss(compress: str, optimizer: str) -> float:
+    """Return the share of their efficiency that exact steps lose to the codec `compress`."""
+    if compress == NONE:
+        return 0.0
+    if _count_bytes_per_value(compress) >= 1:
+        return _FINE_CODEC_LOSS
+    return _EXACT_MUON_LOSS if optimizer == "muon" else _EXACT_CODEC_LOSS
+
+
 def predict_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
     if choice.is_exact:
-        is_fine = _count_bytes_per_value(choice.compress) >= 1
-        return 0.0 if is_fine else _EXACT_CODEC_LOSS / max(1, conditions.sites - 1)
+        return _predict_codec_loss(choice.compress, conditions.optimizer) / max(1, conditions.sites - 1)
     period = choice.every
     waste = _predict_delay_waste(conditions, choice)
     is_coarse = _count_bytes_per_value(choice.compress) < 0.5

@@ -62,6 +62,8 @@ class Closing:
                 return Equalized(), []
             compare = partial(find_corrections, fragments=fragments, spans=spans)
             corrections = [each for of_link in mesh.map(compare) for each in of_link]
+            if mesh.layout is None and membership.processes.has_copies and membership.processes.rank:
+                corrections = []  # Each copy has found all of them, and the site adds up what its copies have found.
             return self._equalize(entries, mesh), corrections
 
         proposal = self._statistics.add_to(Proposal(arrival, 0, sums, share), holders, self._weight)
