@@ -15,7 +15,7 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.planning.scripts import wrap_command
+from anabranch.planning.scripts import wrap_command, wrap_for_powershell
 
 pytestmark = pytest.mark.slow
 
@@ -174,3 +174,11 @@ def test_scripts_train_unchanged(sites, scheme, tmp_path):
     if scheme:
         assert sorted(summary["tokens"] for summary in summaries) == [plan.tokens // 4, 3 * plan.tokens // 4]
     assert len({summary["weights_sha256"] for summary in summaries}) == 1
+
+
+def test_powershell_gets_each_argument_as_text():
+    command = """anabranch train "it's $5.txt" --model gpt:layers=2,width=8 --max-steps 10"""
+    lines = wrap_for_powershell(command, 40)
+    assert len(lines) > 1
+    joined = "\n".join(lines).replace("`\n  ", "")
+    assert joined == "anabranch train 'it''s $5.txt' --model 'gpt:layers=2,width=8' --max-steps 10"

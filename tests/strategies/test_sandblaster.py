@@ -76,6 +76,11 @@ class Timed(Objective):
         self._comm.elapse(len(batch) * self._slow)
         return self._objective.gradient(batch)
 
+    def descend(self, batch, optimizer, **options):
+        """Take the classifier's own step, which rounds differently from the general one on Windows."""
+        self._comm.elapse(len(batch) * self._slow)
+        return self._objective.descend(batch, optimizer, **options)
+
     def start_epoch(self, seed: int) -> None:
         self._objective.start_epoch(seed)
 

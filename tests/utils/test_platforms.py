@@ -4,6 +4,7 @@ import os
 import shlex
 import subprocess
 import sys
+import threading
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -44,6 +45,16 @@ def test_rename_on_windows_waits_for_a_busy_file_but_not_forever(refusals, names
     with pytest.raises(PermissionError) if names == ["old"] else nullcontext():
         platforms.rename(tmp_path / "old", tmp_path / "new")
     assert [path.name for path in tmp_path.iterdir()] == names
+
+
+@pytest.mark.skipif(not platforms.IS_WINDOWS, reason="only Windows protects an open file")
+@pytest.mark.parametrize(("delete", "name"), [(platforms.delete_file, "run/held"), (platforms.delete_tree, "run")])
+def test_deleting_waits_for_a_program_that_holds_a_file_open(delete, name, tmp_path):
+    (tmp_path / "run").mkdir()
+    with (tmp_path / "run" / "held").open("wb") as file:
+        threading.Timer(0.1, file.close).start()
+        delete(tmp_path / name)
+    assert not (tmp_path / name).exists()
 
 
 def test_run_lock_excludes_the_flock_of_earlier_releases(tmp_path):
