@@ -29,7 +29,11 @@ class Link(NamedTuple):
     delay_ms: float
 
     def __str__(self) -> str:
-        return f"{self.mbit:.3g} Mbit/s and a round trip of {2 * self.delay_ms:.3g} ms" if self.rig else "loopback"
+        return (
+            f"{float(format(self.mbit, '.3g')):g} Mbit/s and a round trip of {2 * self.delay_ms:.3g} ms"
+            if self.rig
+            else "loopback"
+        )
 
     def scale(self, weights: int, step_seconds: float) -> "Link":
         """Return the link with as many bits per weight and step for another model, as this has for `MODEL`."""

@@ -53,7 +53,7 @@ def test_frozen_base_matches_itself_in_another_dtype_but_not_a_changed_one(dtype
     def describe(dtype, noise=0.0):
         generator = torch.Generator().manual_seed(0)
         values = torch.randn(2, 100, 16, 16, generator=generator)
-        base = nn.ParameterList(values[0] + noise * values[1]).requires_grad_(False).to(dtype)
+        base = nn.ParameterList(list(values[0] + noise * values[1])).requires_grad_(False).to(dtype)
         return describe_module(base) | describe_meaning(base, None)
 
     assert not compare_properties(*map(describe, dtypes))

@@ -6,7 +6,6 @@ from concurrent.futures import FIRST_EXCEPTION, wait
 from functools import partial
 
 import pytest
-import schedulefree
 import torch
 from site_threads import Crash, RelayCoordinator, flatten, start, wait_until
 from time_limits import scale_timeout
@@ -19,6 +18,7 @@ from anabranch.sites import StepClock
 from anabranch.sites.protocol import exchange, state_transfer, transfer
 from anabranch.strategies.sync import tuner
 
+schedulefree = pytest.importorskip("schedulefree")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 # The last batch of an epoch has two sequences, which is fewer than three sites. Some sequences have no label.

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 from site_threads import Coordinator, flatten, make_model, start, wait_until
 from time_limits import scale_timeout
 from torch import nn
-from torch.distributed import HashStore
 from torch.optim import lr_scheduler, swa_utils
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -143,7 +143,7 @@ def test_steps_per_epoch_cuts_a_stream_into_passes_that_continue():
 @pytest.mark.parametrize("keep_order", [False, True])
 def test_fixed_order_is_kept_only_on_request(keep_order):
     loader = DataLoader(DATA, batch_sampler=torch.arange(12).view(-1, 2).tolist())
-    replica = run_epochs(loader, keep_order=keep_order, store=HashStore(), site="a")
+    replica = run_epochs(loader, keep_order=keep_order, store=dist.HashStore(), site="a")
     assert (replica.seen == [list(range(12))] * 5) == keep_order
 
 
@@ -152,7 +152,7 @@ def test_shuffled_stream_of_datasets_has_an_order_for_each_site_and_pass():
 
     stream = datasets.Dataset.from_dict({"row": range(12)}).to_iterable_dataset().shuffle(seed=0)
     loader = DataLoader(stream, 2, collate_fn=lambda items: DATA[[item["row"] for item in items]])
-    passes = [each for name in "ab" for each in run_epochs(loader, store=HashStore(), site=name).seen]
+    passes = [each for name in "ab" for each in run_epochs(loader, store=dist.HashStore(), site=name).seen]
     assert len(set(map(tuple, passes))) == 10
     assert all(sorted(each) == list(range(12)) for each in passes)
     assert stream.epoch == 0
@@ -162,7 +162,7 @@ def test_sampler_of_grpo_has_an_order_for_each_site_and_keeps_its_groups():
     from trl.trainer.utils import RepeatSampler
 
     loaders = {name: DataLoader(DATA, 4, sampler=RepeatSampler(DATA, 2, seed=0)) for name in "ab"}
-    a, b = (run_epochs(loader, store=HashStore(), site=name).seen[0] for name, loader in loaders.items())
+    a, b = (run_epochs(loader, store=dist.HashStore(), site=name).seen[0] for name, loader in loaders.items())
     assert a[::2] == a[1::2] != b[::2]
 
 
@@ -175,7 +175,7 @@ def note_start(path, _worker):
 @pytest.mark.parametrize("shuffle", [False, True])
 def test_persistent_worker_starts_once(shuffle, tmp_path):
     workers = {"num_workers": 1, "persistent_workers": True, "worker_init_fn": partial(note_start, tmp_path / "starts")}
-    replica = run_epochs(DataLoader(DATA, 2, shuffle, **workers), store=HashStore(), site="a")
+    replica = run_epochs(DataLoader(DATA, 2, shuffle, **workers), store=dist.HashStore(), site="a")
     assert (tmp_path / "starts").read_text() == "x"
     assert len(set(map(tuple, replica.seen))) == 5
 

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from site_threads import Coordinator, RelayCoordinator, flatten, make_model, start, take_step, wait_until
 from time_limits import scale_timeout
 from torch import nn
-from torch.distributed import HashStore
 
 import anabranch
 from anabranch.errors import UsageError
@@ -141,7 +141,7 @@ def test_unusable_average_is_refused(averages, message):
 def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_site):
     model = make_model()
     first, second = optimizers = [torch.optim.SGD(model[number].parameters(), 0.01) for number in (0, 2)]
-    site = {"store": HashStore()} if is_site else {}
+    site = {"store": dist.HashStore()} if is_site else {}
     with anabranch.spread(model, optimizers, "averaging", every=4, steps=20, **site) as replica:
         batches = [None] * 20
         for number, _ in enumerate(batches if source == "own" else getattr(replica, source)(batches)):
@@ -157,7 +157,7 @@ def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_si
 def test_optimizers_that_take_batches_in_turn_share_a_step():
     model = make_model()
     optimizers = [torch.optim.SGD(model[number].parameters(), 0.01) for number in (0, 2)]
-    with anabranch.spread(model, optimizers, "averaging", every=4, steps=5, store=HashStore()) as replica:
+    with anabranch.spread(model, optimizers, "averaging", every=4, steps=5, store=dist.HashStore()) as replica:
         for number, _ in enumerate(replica.batches([None])):
             take_step(model, optimizers[number % 2], 0, number)
     assert number == 9
@@ -169,7 +169,7 @@ def test_other_optimizer_gets_a_notice_unless_it_wraps_the_known_one(capsys):
             optimizer.step()
 
     model, optimizer = make_pair()
-    with anabranch.spread(model, optimizer, "averaging", every=2, steps=9, store=HashStore()):
+    with anabranch.spread(model, optimizer, "averaging", every=2, steps=9, store=dist.HashStore()):
         take_step(model, Wrapper(model.parameters(), {}), 0, 0)
         take_step(*make_pair(), 0, 0)
         with pytest.warns(Notice, match=r"Another optimizer \(Adam\)"):
@@ -240,7 +240,7 @@ def test_only_a_later_site_with_equal_generators_gets_others(later_seed, capsys)
 
 @pytest.mark.parametrize("is_site", [False, True])
 def test_cell_that_was_interrupted_runs_again_from_its_step(is_site, tmp_path):
-    site = {"store": HashStore(), "site": "a"} if is_site else {}
+    site = {"store": dist.HashStore(), "site": "a"} if is_site else {}
     for first, last in ((0, 5), (5, 8)):
         model, optimizer = make_pair()
         replica = anabranch.spread(model, optimizer, "averaging", every=2, out=tmp_path, **site)

@@ -6,11 +6,11 @@ from itertools import accumulate, pairwise
 
 import pytest
 import torch
+import torch.distributed as dist
 from own_scripts import Model, make_rows
 from site_threads import Coordinator, flatten, make_model, start, wait_until
 from time_limits import scale_timeout
 from torch import nn
-from torch.distributed import HashStore
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, WeightedRandomSampler
 
 import anabranch
@@ -240,7 +240,7 @@ def test_sites_with_equally_much_data_learn_of_the_option_once(choice, rows, cou
 )
 def test_batches_that_cannot_be_divided_are_refused_before_training(options, message):
     with pytest.raises(UsageError, match=message):
-        train(hook=lambda *_: pytest.fail("It trains."), join=HashStore(), **options)
+        train(hook=lambda *_: pytest.fail("It trains."), join=dist.HashStore(), **options)
 
 
 def test_loop_that_hides_its_loader_is_refused():
@@ -291,7 +291,7 @@ def test_loop_that_steps_on_its_last_batch_keeps_the_jobs_steps_after_a_resume(t
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters())
         seen = {}
-        options |= {"every": 2, "join": HashStore(), "site": "a", "split_batches": True}
+        options |= {"every": 2, "join": dist.HashStore(), "site": "a", "split_batches": True}
         with anabranch.spread(model, optimizer, "averaging", **options) as replica:
             loader = replica.prepare(DataLoader(ROWS, 4, True))
             for _ in range(3):
@@ -341,7 +341,7 @@ def test_lone_lightning_trainer_keeps_its_batches_and_validations(kind, settings
         return module.seen, flatten(module)
 
     monkeypatch.setattr(Stream, "__iter__", lambda _: iter(ROWS))
-    site = run(SpreadCallback("averaging", every=2, join=HashStore(), split_batches=True))
+    site = run(SpreadCallback("averaging", every=2, join=dist.HashStore(), split_batches=True))
     torch.testing.assert_close(site, run(), rtol=0, atol=1e-12)
 
 
@@ -369,4 +369,4 @@ def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callba
         state = trainer.state
         return flatten(model).tolist(), state.num_input_tokens_seen, [entry["step"] for entry in state.log_history]
 
-    assert run(SpreadCallback("averaging", every=2, join=HashStore(), split_batches=True)) == run()
+    assert run(SpreadCallback("averaging", every=2, join=dist.HashStore(), split_batches=True)) == run()

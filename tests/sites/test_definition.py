@@ -8,7 +8,7 @@ import pytest
 import torch
 from site_threads import RelayCoordinator, wait_until
 from torch import nn
-from torch.distributed import HashStore, PrefixStore
+from torch.distributed import FileStore, PrefixStore
 
 from anabranch.errors import UsageError
 from anabranch.sites import Coordinator, Position, compare_properties
@@ -96,13 +96,13 @@ def expect_refusal(client, message):
 
 
 @pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 5)])
-def test_site_is_refused_at_a_store_that_another_version_uses(key, version):
-    PrefixStore("anabranch sites 1", store := HashStore()).set(key, "5")
+def test_site_is_refused_at_a_store_that_another_version_uses(key, version, tmp_path):
+    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "5")
     expect_refusal(StoreClient(Coordinator(store=store), "a#1#0"), f"serves version {version} of the protocol")
 
 
-def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace():
-    assert reserve_store(store := HashStore()) == reserve_store(store) == "4"
+def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_path):
+    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "4"
     assert Job.from_log(store.get("log 2")).has_progress
     with pytest.raises(Malformed, match="another version of the protocol"):
         parse_message(json.dumps({"type": "settings", "digest": "h", "text": "{}"}))

@@ -8,9 +8,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 import site_threads
+import torch.distributed as dist
 from site_threads import wait_until
 from time_limits import scale_timeout
-from torch.distributed import HashStore, PrefixStore
+from torch.distributed import PrefixStore
 
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.sites.log.events import Claim, Forget, Hello
@@ -41,7 +42,7 @@ def test_traffic_of_a_process_does_not_grow_with_the_processes_and_a_silent_one_
     monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(1)))
     sizes = {}
     for size in (2, 8):
-        shared, received = HashStore(), []
+        shared, received = dist.HashStore(), []
 
         class Counted(Coordinator):
             def connect(self, timeout, received=received):
@@ -94,7 +95,7 @@ def test_heartbeat_of_a_departed_site_is_deleted(monkeypatch):
     monkeypatch.setenv(HEARTBEAT_SECONDS, "1")
     monkeypatch.setattr(store_client, "_KEPT_TIMEOUTS", 0)
     monkeypatch.setattr(store_client, "_POLLS_PER_CLEANUP", 3)
-    coordinator = Coordinator(store=HashStore())
+    coordinator = Coordinator(store=dist.HashStore())
     with closing(StoreClient(coordinator, "a#1#0")) as stayer:
         with closing(StoreClient(coordinator, "b#1#0")):
             wait_until(lambda: stayer.get_heartbeat("b#1").is_live)
@@ -104,7 +105,7 @@ def test_heartbeat_of_a_departed_site_is_deleted(monkeypatch):
 
 
 def test_sites_of_an_earlier_release_are_noticed_and_left_alone():
-    older = PrefixStore("anabranch sites 1", shared := HashStore())
+    older = PrefixStore("anabranch sites 1", shared := dist.HashStore())
     older.set("log", "their events")
     with closing(StoreClient(Coordinator(store=shared), "a#1#0")) as client:
         wait_until(lambda: client.has_older_sites)
@@ -115,7 +116,7 @@ def test_sites_of_an_earlier_release_are_noticed_and_left_alone():
 def pair(monkeypatch):
     monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(2)))
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    coordinator = Coordinator(store=HashStore())
+    coordinator = Coordinator(store=dist.HashStore())
     with ExitStack() as stack:
         pair = []
         for name in "ab":
@@ -166,7 +167,7 @@ def test_address_that_cannot_work_is_not_dialed_and_both_ends_are_named(status, 
 def test_connections_of_gloo_are_kept_alive_and_older_ones_are_left_alone(monkeypatch):
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     monkeypatch.setattr(network, "is_loopback", lambda _: False)
-    store, earlier = HashStore(), list_sockets()
+    store, earlier = dist.HashStore(), list_sockets()
     with socket.create_server(("127.0.0.1", 0)) as older:
         groups = [
             site_threads.start(Network().make_group, Rendezvous(store, n, 2, "127.0.0.1", 60), "x") for n in (0, 1)

@@ -7,7 +7,6 @@ import pickle
 
 import pytest
 import torch
-import yaml
 
 import anabranch
 from anabranch.optim import DEFAULT_RULE
@@ -24,6 +23,7 @@ def check_storable(values):
     torch.save(values, file)
     file.seek(0)
     assert torch.load(file, weights_only=True) == values
+    yaml = pytest.importorskip("yaml")
     assert yaml.safe_load(yaml.safe_dump(values)) == values
 
 

@@ -1,7 +1,6 @@
 """Launching ranks: dividing cores, broadcasting text and supervising mpirun."""
 
 import os
-import pty
 import subprocess
 import sys
 import time
@@ -84,7 +83,7 @@ def test_rank_output_without_a_trailing_newline_reaches_the_terminal_immediately
         f"command += [sys.executable, {str(tmp_path / 'rank.py')!r}]\n"
         f"sys.exit(subprocess.run(command, timeout={scale_timeout(60)}).returncode)\n"
     )
-    master, terminal = pty.openpty()
+    master, terminal = os.openpty()
     launcher = subprocess.Popen(
         [sys.executable, str(tmp_path / "launcher.py")], stdin=terminal, stdout=terminal, stderr=terminal
     )

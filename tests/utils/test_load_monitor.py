@@ -10,6 +10,8 @@ import pytest
 
 from anabranch.utils.cores import LoadMonitor, format_load_warning
 
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux measures the load")
+
 COMPUTE = "import time\nwhile time.process_time() < {}: pass"
 
 

@@ -4,7 +4,6 @@ import pickle
 
 import pytest
 import torch
-import yaml
 
 from anabranch.utils.overridable import OverridableKeyword, drop_overridden, register_with_yaml
 
@@ -54,7 +53,8 @@ def test_torch_loads_saved_keywords_as_plain_strings(arguments, tmp_path):
     assert set(map(type, loaded)) == {str}
 
 
-@pytest.mark.parametrize("dump", [yaml.safe_dump, yaml.dump])
+@pytest.mark.parametrize("dump", ["safe_dump", "dump"])
 def test_yaml_writes_keywords_as_plain_strings(dump, arguments):
+    dump = getattr(pytest.importorskip("yaml"), dump)
     register_with_yaml()
     assert dump(arguments) == "dtype: float64\nworkers: 2\n"

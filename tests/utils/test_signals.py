@@ -13,6 +13,9 @@ from anabranch.utils.signals import (
     format_stop_message,
 )
 
+if os.name != "posix":
+    pytest.skip("Windows has neither these signals nor these launchers", allow_module_level=True)
+
 MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}
 BUILTIN_LAUNCHER = MPIRUN | {"ANABRANCH_REPORT": "/dev/shm/anabranch-1/report"}
 BATCH = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_TASK_PID": "1"}

@@ -4,6 +4,7 @@ Buffers are looked up on every use, because a module may reassign, resize or cre
 """
 
 import copy
+import zlib
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -16,8 +17,10 @@ from anabranch.errors import UsageError
 from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters
 from anabranch.models.frozen import copy_values, find_frozen
-from anabranch.utils.copy_on_write import can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
+from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
 from anabranch.utils.torch_compat import get_buffer_table, is_persistent, to_local
+
+_PIECE_BYTES = 1 << 18
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -91,14 +94,27 @@ class Baseline:
 
     def __init__(self, tensor: Tensor) -> None:
         self._copy = lazy_clone(tensor) if is_copy_on_write(tensor) and can_share(tensor) else None
-        self._hash = hash_on_device(tensor) if self._copy is None else None
+        self._is_on_host = tensor.is_cpu and type(tensor) in (Tensor, nn.Parameter)
+        self._hash = self._compute_hash(tensor) if self._copy is None else None
 
     def matches(self, tensor: Tensor) -> bool:
         if self._copy is not None:
             if is_shared(self._copy, tensor):
                 return True
-            self._hash, self._copy = hash_on_device(self._copy), None
-        return is_identical(self._hash, hash_on_device(tensor))
+            self._hash, self._copy = self._compute_hash(self._copy), None
+        is_same = is_identical(self._hash, self._compute_hash(tensor))
+        if is_same and self._is_on_host and not tensor.is_cpu:  # It has moved, and need not be fetched again.
+            self._is_on_host = False
+            self._hash = hash_on_device(tensor)
+        return is_same
+
+    def _compute_hash(self, tensor: Tensor) -> Tensor:
+        if not self._is_on_host or tensor.is_meta:
+            return hash_on_device(tensor)
+        checksum = 0  # On a CPU, this is several times as fast.
+        for piece in torch.split(as_bytes(tensor), _PIECE_BYTES):  # NumPy would keep the original from being resized.
+            checksum = zlib.crc32(piece.to("cpu", copy=True).numpy().data, checksum)
+        return torch.tensor(checksum, device="cpu")
 
 
 class ModuleState:
