@@ -43,6 +43,7 @@ def run_loop(model):
 
 
 def run_trainer(model):
+    global Arguments  # The Trainer pickles them.
     import transformers
 
     from anabranch.integrations.transformers import SpreadCallback

@@ -129,6 +129,7 @@ def list_missing_on_mps():
 
 
 torch.accelerator.current_stream = None
+torch.accelerator.empty_cache = lambda: None  # A device in Python has no allocator.
 _deepcopy = torch.Tensor.__deepcopy__
 torch.Tensor.__deepcopy__ = lambda x, memo: x.detach().clone() if _is_ours(x) else _deepcopy(x, memo)  # as on MPS
 torch.serialization.register_package(1, lambda storage: "cpu" if _is_ours(storage) else None, lambda *_: None)

@@ -18,6 +18,7 @@ from anabranch.utils.copy_on_write import get_address, read_bytes
 from anabranch.utils.files import replacing, storage_error
 from anabranch.utils.platforms import (
     CAN_DELETE_OPEN_FILES,
+    IS_LINUX,
     OWN_DESCRIPTORS,
     delete_file,
     reserve_space,
@@ -73,7 +74,8 @@ def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder
             reserve_space(file.fileno(), size)  # a sparse file would end in SIGBUS when the folder fills up
         except OSError as error:
             raise storage_error(folder or Path(tempfile.gettempdir()), error) from error
-        if size and (alias := OWN_DESCRIPTORS / str(file.fileno())).exists():  # This keeps no descriptor open.
+        alias = OWN_DESCRIPTORS / str(file.fileno())
+        if size and IS_LINUX and alias.exists():  # This keeps no descriptor open.
             return torch.from_file(str(alias), shared=True, size=length, dtype=dtype, device="cpu")
         return torch.from_numpy(np.memmap(file, np.uint8, "r+", shape=(size,))).view(dtype)
 
