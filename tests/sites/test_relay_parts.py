@@ -7,7 +7,6 @@ import stat
 import sys
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 from relay_fuzzing import Wires, fuzz
 
 from anabranch.errors import UsageError
@@ -308,7 +307,11 @@ def test_names_and_reasons_stay_text_on_the_page_and_in_the_metrics():
     assert "<script" not in page
     assert "<td>2.5</td><td>10,000</td><td>-</td><td>16 Mbit/s</td>" in page
     samples = [
-        sample for each in text_string_to_metric_families(pages.render_metrics(status)) for sample in each.samples
+        sample
+        for each in pytest.importorskip("prometheus_client.parser").text_string_to_metric_families(
+            pages.render_metrics(status)
+        )
+        for sample in each.samples
     ]
     values = {(sample.name.removeprefix("anabranch_"), *sample.labels.values()): sample.value for sample in samples}
     expected = {("site_loss", name): 2.5, ("site_member", "b"): 0, ("loss",): 2.75, ("refusals_total", "unknown"): 3}

@@ -69,7 +69,7 @@ def test_torch_thread_limits_set_in_concurrent_threads_do_not_interfere():
 
 
 def test_all_cores_are_usable_without_affinity_masks(monkeypatch):
-    monkeypatch.delattr(os, "sched_getaffinity")
+    monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     assert len(get_affinity()) == os.cpu_count()
 
 
