@@ -46,8 +46,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared machine")
 
-# These need MPI or memory that processes share, which are tested only on Linux.
+# These need a launcher, MPI or memory that processes share, which are tested only on Linux.
 LINUX_ONLY = [
+    "utils/test_launch_info.py",
     "*/test_mpi_*.py",
     *(f"comm/test_{name}.py" for name in ("chain", "mapped", "meta", "platform", "torch_conformance")),
 ]

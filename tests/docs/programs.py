@@ -188,5 +188,5 @@ PROGRAMS: dict[str, Callable[[Sequence[str]], None]] = {
     "python3": python,
     ".": source,
     **{name: exists(name) for name in ("pytest", "ruff", "mypy", "sphinx-build")},
-    **{name: exists(name) for name in (".ci/run", ".ci/full", ".ci/check", ".ci/cuda", ".ci/versions")},
+    **{name: exists(name) for name in (".ci/run", ".ci/full", ".ci/check", ".ci/cuda", ".ci/windows", ".ci/versions")},
 }

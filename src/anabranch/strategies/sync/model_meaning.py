@@ -103,7 +103,7 @@ def _summarize(shard: Tensor, first_row: int, shape: torch.Size) -> Tensor:
 
     They cover evenly spaced rows of a large tensor, so that the time does not grow with its size.
     """
-    rows = torch.atleast_1d(shard.detach().to_dense())
+    rows = shard.detach().to_dense().reshape(shard.shape or (1,))
     stride = max(1, shape[:1].numel() // _SAMPLED_ROWS, shape.numel() // _SAMPLED_VALUES)
     sample = rows[-first_row % stride :: stride].cpu()
     square = (
