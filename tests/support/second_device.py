@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from anabranch.utils.portable import UNRESTRICTED_TYPES
+
 SOURCE = Path(__file__).with_suffix(".cpp")
 NAME = "second"
 
@@ -34,6 +36,7 @@ def start(library: Path) -> Callable[[], int]:
     loaded = ctypes.CDLL(str(library))
     loaded.start()
     torch.utils.rename_privateuse1_backend(NAME)
+    UNRESTRICTED_TYPES.add(NAME)  # It stands in for CUDA. `restricted_device.py` covers the portable path.
     module: Any = types.ModuleType(f"torch.{NAME}")
     module.is_available = lambda: True
     module.device_count = lambda: 1

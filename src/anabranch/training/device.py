@@ -42,7 +42,7 @@ def using_device(device: str, module: nn.Module | None = None) -> AbstractContex
 def resolve_device(config: Config) -> Config:
     """Return `config` with the device that "auto" stands for, and make this process's GPU the current one."""
     training = config.training
-    if training.device != "cpu":
+    if training.device in ("auto", "cuda", "mps", "xpu"):
         training = replace(training, device=_choose_device(config))
     if training.dtype == "tf32" and training.device == "cpu":
         notice("dtype tf32 applies only to GPUs. Using float32 on the CPU.")

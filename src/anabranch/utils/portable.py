@@ -6,10 +6,12 @@ It asks nothing of the device but tensors and their operators: no float64, pinne
 import torch
 from torch import Tensor
 
+UNRESTRICTED_TYPES = {"cpu", "cuda", "meta"}
+
 
 def is_portable(device: torch.device) -> bool:
     """Return whether `device` takes the portable path."""
-    return device.type not in ("cpu", "cuda", "meta")
+    return device.type not in UNRESTRICTED_TYPES
 
 
 def find_portable() -> torch.device | None:
