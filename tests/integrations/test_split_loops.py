@@ -169,9 +169,10 @@ def test_slow_site_of_three_gets_the_smallest_share(capsys):
 
 
 @ignore_notices
-@pytest.mark.parametrize("strategy", ["averaging --every 5", "auto"])
+@pytest.mark.parametrize("strategy", ["averaging --every 5", "auto --delay 1"])
 @pytest.mark.parametrize("kind", ["shuffled", "stream"])
 def test_newcomer_takes_its_part_from_its_first_round(kind, strategy):
+    """These are local steps. In exact ones, the loop also sees spare examples: see `test_exact_sites.py`."""
     coordinator = Coordinator()
     options = {"join": coordinator.address, "strategy": strategy, "epochs": 12}
     steps = []
