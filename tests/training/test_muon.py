@@ -124,7 +124,7 @@ def test_sharded_update_has_the_bits_of_a_whole_one(monkeypatch):
     whole, stepped = flatten(fit(**options).model), []
     monkeypatch.setattr(sharded_update, "MIN_BYTES", 0)
     orthogonalize = muon.orthogonalize
-    monkeypatch.setattr(muon, "orthogonalize", lambda x: stepped.append(x) or orthogonalize(x))
+    monkeypatch.setattr(muon, "orthogonalize", lambda x, dtype: stepped.append(x) or orthogonalize(x, dtype))
     assert torch.equal(flatten(fit(**options).model), whole)
     assert len(stepped) == 6 * 12  # Each matrix is updated by only one of the workers.
 
