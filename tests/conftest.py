@@ -24,7 +24,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ
 import selection
 import shortcuts
 import torch
-from hypothesis import HealthCheck, settings
+from hypothesis import settings
 from time_limits import scale_timeout
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ shortcuts.skip_fsync()
 torch.set_num_threads(1)
 # A shell makes background jobs ignore Ctrl-C, and the tests' subprocesses would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 
 # These need a launcher, MPI or memory that processes share, which are tested only on Linux.
