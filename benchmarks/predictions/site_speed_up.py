@@ -1,87 +1,80 @@
-"""Compare the speed-up that `plan` predicts over one site with those of `time_to_loss.py --paced --add-batches`.
+"""Compare the times and the losses that `plan` predicts for split batches with those that benchmarks/README.md gives.
 
-    python benchmarks/predictions/site_speed_up.py --out FOLDER --measured 1.68 2.66   # for 2 and 4 sites
+    python benchmarks/predictions/site_speed_up.py
 
-Each job is planned from its step time alone, and then with a comparison of the choice of `auto` on simulated workers.
-That comparison has the job's length as one epoch, so that its one process has the batch of one site. Its learning rate
-is constant, because a decay would make every candidate reach the target at its end.
+Each job is planned from its link and from the step that one site takes alone, on the whole batch.
 """
 
-import argparse
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import anabranch
-from anabranch.planning.verdict import list_verdict
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from harness.hosted_runs import Link
-from harness.language_runs import BETA_2, SMALL_MODEL, Run, cut_windows, sample_held_out
+from harness.language_runs import SMALL_MODEL, SPLIT_MODEL
 
-STEPS, BATCH, PACE = 240, 8, 0.5
-RUN = Run(SMALL_MODEL, BATCH, "", "", 0, "muon", 0.014, held_out_tokens=1 << 13)
+DISTILGPT2 = "transformer:gpt2-small,layers=6,sequence_length=32,lora_rank=8"
 
 
-def plan(sites: int, **options: object) -> anabranch.Plan:
-    link = Link(None, 20, 50).scale(RUN.weights, PACE)
-    hub = {"coordinator_bandwidth": f"{sites * link.mbit}Mbit/s"} if sites > 2 else {}
+class Measured(NamedTuple):
+    """A job whose sites would each take `step_seconds` for the whole `batch`, with its `seconds` and its `losses`."""
+
+    model: str
+    optimizer: str
+    steps: int
+    batch: int
+    step_seconds: list[float]
+    mbit: float
+    round_trip_ms: float
+    seconds: float
+    losses: tuple[float, float]
+
+
+JOBS = {
+    "LoRA, two sites": Measured(DISTILGPT2, "adamw", 40, 16, [2.92] * 2, 20, 100, 67.3, (3.675, 3.675)),
+    "LoRA, unequal": Measured(DISTILGPT2, "adamw", 40, 16, [2.92, 5.84], 20, 100, 87.6, (3.683, 3.675)),
+    "LoRA, two near sites": Measured(DISTILGPT2, "adamw", 40, 16, [2.84] * 2, 1000, 1, 62.1, (3.674, 3.675)),
+    "Muon, two sites": Measured(SPLIT_MODEL, "muon", 160, 48, [0.52] * 2, 20, 100, 57.5, (1.376, 1.346)),
+    "AdamW, two sites": Measured(SPLIT_MODEL, "adamw", 160, 48, [0.48] * 2, 20, 100, 48.3, (1.862, 1.831)),
+    "two unequal paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2, 4], 0.93, 100, 340.0, (1.651, 1.632)),
+    "four paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2] * 4, 0.93, 100, 132.8, (1.714, 1.632)),
+    "eight paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2] * 8, 0.93, 100, 84.1, (1.861, 1.632)),
+    "eight paced sites, exact": Measured(SMALL_MODEL, "muon", 160, 48, [4] * 8, 20, 40, 127.5, (1.750, 1.736)),
+}
+
+
+def plan(job: Measured) -> anabranch.Plan:
+    sites = len(job.step_seconds)
+    # More than two sites have the coordinator midway between them.
+    hub = {"coordinator_bandwidth": f"{sites * job.mbit}Mbit/s"} if sites > 2 else {}
     return anabranch.plan(
-        SMALL_MODEL,
+        job.model,
         "ethernet-1g",
         sites=",".join(["1xcpu"] * sites),
-        steps=STEPS,
-        global_batch=BATCH * sites,
-        step_seconds=PACE,
-        step_batch_size=BATCH,
-        bandwidth=f"{link.mbit}Mbit/s",
-        latency=link.delay_ms / 1e3 / (2 if hub else 1),
+        steps=job.steps,
+        global_batch=job.batch,
+        step_seconds=job.step_seconds,
+        step_batch_size=job.batch,
+        bandwidth=f"{job.mbit}Mbit/s",
+        latency=job.round_trip_ms / 1e3 / (4 if hub else 2),
         coordinator="https://localhost:29400",
-        optimizer="muon",
+        optimizer=job.optimizer,
         strategies=["auto"],
         curves=False,
-        **hub | options,
-    )
-
-
-def compare(sites: int, strategy: str, out: Path) -> anabranch.Comparison:
-    windows = cut_windows("train", RUN.shape.sequence_length)
-    count = STEPS * BATCH * sites
-    return anabranch.compare(
-        windows[:: len(windows) // count][:count].flatten().numpy(),
-        [strategy],
-        model=SMALL_MODEL,
-        test=sample_held_out(RUN).flatten().numpy(),
-        workers=sites,
-        epochs=1,
-        eval_every=10,
-        batch_size=BATCH,
-        optimizer="muon",
-        muon_momentum=0.8,
-        beta2=BETA_2,
-        learning_rate=RUN.rate,
-        schedule="constant",
-        warm_up_steps=STEPS // 20,
-        validation_fraction=0.03,
-        budget=3,
-        seeds=3,
-        out=out / f"{sites}-sites",
+        **hub,
     )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, required=True, help="Directory for the comparisons, which resume.")
-    parser.add_argument("--measured", type=float, nargs=2, required=True, help="The speed-ups of 2 and 4 paced sites.")
-    options = parser.parse_args()
-    lines = ["| sites | measured | bound | with a comparison | error |", "|---:|---:|---:|---:|---:|"]
-    for sites, measured in zip((2, 4), options.measured, strict=True):
-        plain = plan(sites)
-        informed = plan(sites, comparison=compare(sites, plain["auto"].strategy, options.out))
-        print(*list_verdict(informed), file=sys.stderr)
-        speed_up = informed.site_speedup or informed.site_speedup_range[1]
-        figures = f"{measured:.2f} | {plain.site_speedup_range[1]:.2f} | {speed_up:.2f}"
-        lines.append(f"| {sites} | {figures} | {speed_up / measured - 1:+.0%} |")
-    print(*lines, sep="\n")
+    print("| job | error of the time | planned loss (range) | measured |\n|---|---:|---:|---:|")
+    for name, job in JOBS.items():
+        p = plan(job)
+        row = p["auto"]
+        print(row.strategy, p.compute_seconds, row.step_seconds, job.seconds / job.steps, row.shares)
+        low, high = row.loss_penalty_range
+        loss = f"{row.loss_penalty:+.1%} ({low:+.1%} to {high:+.1%}) | {job.losses[0] / job.losses[1] - 1:+.1%}"
+        print(f"| {name} | {row.total_seconds / job.seconds - 1:+.0%} | {loss} |")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
 """Plans for machines at home: whether a further site helps, the choice of `auto`, and jobs that can run."""
 
 import json
+import math
+import re
 import shlex
 
 import pytest
@@ -18,6 +20,7 @@ from anabranch.utils.accelerators import get_accelerator
 pytestmark = pytest.mark.slow
 
 HOMES = {"sites": "1xrtx4090,1xrtx4090", "upload": "40Mbit/s", "latency": "20ms", "coordinator": "https://hub:443"}
+ADDING = "streaming-diloco --carry --every 24 --fragments 12 --delay 1"
 TINY = "transformer:layers=2,hidden=64,vocabulary=256,sequence_length=64"
 
 
@@ -35,29 +38,71 @@ def read_option(command, name):
 def test_row_of_auto_has_the_choice_and_the_step_of_the_rule():
     plan = make_plan(strategies=None, optimizer="muon")
     latency = 0.04 + predict_serving(2, 2)
-    conditions = Conditions(plan.parameters, 2, plan.compute_seconds, latency, 5e6, plan.steps, "muon")
+    conditions = Conditions(plan.parameters, 2, plan.compute_seconds, latency, 5e6, plan.steps, "muon", is_split=True)
     choice, row = choose(conditions), plan["auto"]
     assert choice.flags.startswith(row.strategy)
-    assert float(read_option(row.commands[1], "--outer-learning-rate")) == choice.outer_learning_rate
+    assert " --strategy auto --split-batches " in row.commands[1]
     assert row.step_seconds == pytest.approx(predict_step_seconds(conditions, choice), rel=0.01)
     factor = compute_token_factor(plan.parameters, plan.tokens, row.loss_penalty)
     assert row.equal_loss_seconds == pytest.approx(factor * row.total_seconds)
-    assert "no published run covers it" in " ".join(plan.notes)
+    assert "no published ones" in " ".join(plan.notes)
     assert "--every 12 " in make_plan(strategies="auto --every 12").rows[0].strategy
 
 
+def test_speed_up_is_the_ratio_of_the_printed_times_of_the_same_job(tmp_path):
+    plan = make_plan(sites="1xrtx4090,1xrtx4080", global_batch=256)
+    alone = anabranch.plan(
+        "transformer:gpt2-small", "h100", sites="1xrtx4090", tokens="2.5B", global_batch=256, strategies="allreduce"
+    )
+    assert plan.alone_seconds == pytest.approx(alone.rows[0].total_seconds, rel=0.01)
+    figures = re.search(r"is (\S+) times .* end in (\S+) h .* alone would take (\S+) h", " ".join(list_verdict(plan)))
+    speed_up, together, apart = map(float, figures.groups())
+    assert speed_up == pytest.approx(apart / together, abs=0.01)
+    row = plan["auto"]
+    assert row.shares == (0.625, 0.375)
+    assert math.prod(int(read_option(row.commands[1], name)) for name in ("--batch-size", "--accumulate")) == 256
+    plan.save(tmp_path)
+    assert anabranch.Plan.load(tmp_path) == plan
+
+
+def test_batch_that_has_no_equal_passes_is_rounded_with_a_warning_and_keeps_the_budget():
+    plan = make_plan(sites="1xrtx4090,1xrtx3060", global_batch=257)
+    size, passes, steps = (
+        int(read_option(plan["auto"].commands[1], name)) for name in ("--batch-size", "--accumulate", "--max-steps")
+    )
+    assert size > 1
+    assert 0 <= size * passes * steps - 257 * plan.steps < size * passes
+    assert f"a batch of {size * passes}, because" in " ".join(plan.warnings)
+
+
+def test_long_steps_are_exact_on_a_fast_link_and_local_on_a_slow_one():
+    job = {"sites": "1xcpu,1xcpu", "tokens": "1M", "step_seconds": 2, "step_batch_size": 8, "latency": "0.5ms"}
+    near, far = (make_plan(TINY, upload=rate, **job)["auto"] for rate in ("1Gbit/s", "0.3Mbit/s"))
+    assert (near.strategy, near.loss_penalty) == ("allreduce --compress none --split-batches", 0)
+    assert far.strategy.startswith("streaming-diloco")
+    assert 0 < far.loss_penalty < far.loss_penalty_range[1]
+
+
+def test_auto_adds_batches_with_an_option_that_split_ones_refuse():
+    row = make_plan(strategies="auto --weight-by-examples")["auto"]
+    assert not row.shares
+    assert "--split-batches" not in row.commands[1]
+
+
 def test_slow_site_gets_no_wasteful_microbatch_to_fill_its_step():
-    row = make_plan(sites="1xrtx4090,1xrtx3060", upload="10Mbit/s", global_batch=257)["auto"]
+    row = make_plan(sites="1xrtx4090,1xrtx3060", upload="10Mbit/s", global_batch=257, strategies=ADDING).rows[0]
     # A batch of 37 at the slow site would take as long as the other's, but only in 37 passes.
     assert [read_option(row.commands[2], name) for name in ("--batch-size", "--accumulate")] == ["8", "5"]
 
 
 def test_larger_batch_gains_less_and_a_job_without_a_law_gets_a_bound():
     assert predict_batch_factors(0, compute_critical_batch(1e10), 1e10)[1] == pytest.approx(1.2)
-    small, large = (make_plan(global_batch=batch, upload="1Gbit/s") for batch in (256, 4096))
+    small, large = (make_plan(global_batch=batch, upload="1Gbit/s", strategies=ADDING) for batch in (256, 4096))
     assert 1 < large.site_speedup < small.site_speedup < small.site_speedup_range[1] < 2
     assert list_verdict(small)[0].startswith("The other site helps")
-    tiny = make_plan(TINY, sites="1xcpu,1xcpu", tokens="1M", step_seconds=0.5, step_batch_size=8, global_batch=16)
+    tiny = make_plan(
+        TINY, sites="1xcpu,1xcpu", tokens="1M", step_seconds=0.5, step_batch_size=8, global_batch=16, strategies=ADDING
+    )
     assert tiny.site_speedup is None
     assert "at most 1." in list_verdict(tiny)[0]
 
@@ -111,7 +156,7 @@ def test_commands_have_the_backup_and_a_further_site_joins_with_its_own_batch():
     assert [read_option(command, "--dtype") for command in (first, second)] == ["bf16-mixed", "float32"]
     assert "has no bfloat16" in " ".join(plan.warnings)
     assert short.startswith("anabranch join site-1.token")
-    for name in ("--batch-size", "--accumulate", "--dtype", "--backup", "--join"):
+    for name in ("--batch-size", "--dtype", "--backup", "--join"):
         assert read_option(short, name) == read_option(second, name)
     assert read_option(first, "--backup") == "s3://bucket/job"
     assert plan.rows[0].rejoin_seconds >= 4 * plan.parameters / 5e6

@@ -145,15 +145,20 @@ def test_new_plan_replaces_earlier_scripts_but_not_edited_ones(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("sites", "scheme"), [(1, ""), (2, ""), (2, "https://")])
-def test_scripts_train_unchanged(sites, scheme, tmp_path):
+@pytest.mark.parametrize(
+    ("sites", "scheme", "is_auto"),
+    [(1, "", False), (2, "", False), (2, "https://", False), (2, "", True), (2, "https://", True)],
+)
+def test_scripts_train_unchanged(sites, scheme, is_auto, tmp_path):
     (text := tmp_path / "a book.txt").write_text("A river that leaves the stream and joins it again. " * 200)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"{scheme}127.0.0.1:{probe.getsockname()[1]}"
     job = {"sites": sites, "nodes": sites, "workers": 2, "gpus": None, "steps": 12, "global_batch": 8, "microbatch": 2}
     if scheme:  # These sites differ in speed.
         job |= {"step_seconds": [0.01, 0.03]}
-    plan = make_plan("diloco --every 4", TINY, "ethernet-1g", data=text, coordinator=address, **job)
+    plan = make_plan(
+        "auto" if is_auto else "diloco --every 4", TINY, "ethernet-1g", data=text, coordinator=address, **job
+    )
     plan.save(tmp_path)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"}
     if scheme:
@@ -171,7 +176,7 @@ def test_scripts_train_unchanged(sites, scheme, tmp_path):
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
     assert [summary["tasks"][0]["steps"] for summary in summaries] == [12] * sites
     assert sum(summary["tokens"] for summary in summaries) == plan.tokens
-    if scheme:
+    if scheme and not is_auto:
         assert sorted(summary["tokens"] for summary in summaries) == [plan.tokens // 4, 3 * plan.tokens // 4]
     assert len({summary["weights_sha256"] for summary in summaries}) == 1
 

@@ -36,14 +36,16 @@ def time_largest_site(planner: Planner) -> float | None:
 def predict_site_speedup(planner: Planner, lead: Outcome, alone: float) -> tuple[float | None, float | None, float]:
     """Return the lowest, expected and highest speed-up of `lead` over a site whose budget takes `alone` seconds.
 
-    Only the last is known unless both the strategy's loss and the return of the larger batch are. The error of the
-    compute model is left out, since one site has it too.
+    With added batches, only the last is known unless both the strategy's loss and the return of the larger batch are.
+    The error of the compute model is left out, since one site has it too.
     """
     row, cost = lead.row, lead.candidate.cost
     assert row.total_seconds and row.utilization  # noqa: PT018
     batch = _list_batch_factors(planner)
     waiting = max(0.0, 1 - row.utilization)
     fastest, slowest = (row.total_seconds * (1 - waiting + waiting * error) for error in WAITING_ERROR)
+    if row.shares:
+        return alone / slowest, alone / row.total_seconds, alone / fastest
     fewest, most = cost.bounds or (1.0, math.inf)
     highest = alone / (fastest * fewest * (batch[0] if batch else 1))
     if not (batch and cost.factor):
@@ -134,7 +136,7 @@ def describe_direct_path(
         ]
     best = min(rows, key=rank_row)
     if (1 + NEAR_TIE) * (seconds := get_expected_seconds(best)) < get_expected_seconds(lead.row):
-        name = "it" if best.strategy == lead.row.strategy else best.strategy.split()[0]
+        name = "it" if best.strategy == lead.row.strategy or best.is_auto else best.strategy.split()[0]
         yield (
             f"The relay limits this job: {name} would take {format_long_duration(seconds)} on the direct path, which "
             "needs a private network or a VPN."

@@ -17,7 +17,7 @@ from anabranch.strategies.registry.parser import (
     repeated_strategy,
     to_option_arguments,
 )
-from anabranch.strategies.sync.choice import Choice, Conditions, choose
+from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_probe, choose_trial, guess_link
 from anabranch.training.outer_settings import OUTER_OPTIONS
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 from anabranch.utils.platforms import quote_argument
@@ -42,13 +42,30 @@ def parse_strategies(strategies: Strategies) -> dict[str, ParsedStrategy]:
 
 
 def resolve_auto(parsed: ParsedStrategy, conditions: Conditions) -> ParsedStrategy:
-    """Return the strategy that `auto`, with the options of `parsed`, chooses under these `conditions`."""
+    """Return the local steps that `auto`, with the options of `parsed`, chooses under these `conditions`."""
     create_strategy(parsed)  # It checks the options.
-    chosen = choose(conditions, {name: value for name, value in parsed.options.items() if name in Choice._fields})
+    chosen = choose(conditions, _list_given(parsed))
     # `train` gives this schedule the same outer settings, so the name can do without them.
     options = {name: value for name, value in chosen._asdict().items() if name not in OUTER_OPTIONS}
     words = [word for pair in {**options, **parsed.options}.items() for word in to_option_arguments(*pair)]
     return parse_strategy(" ".join(["streaming-diloco --carry", *map(quote_argument, words)]))
+
+
+def find_trial(parsed: ParsedStrategy, conditions: Conditions, round_trip: float) -> Choice:
+    """Return the settings with which `auto` begins, before it knows its step and its link."""
+    given = _list_given(parsed)
+    unmeasured = conditions._replace(may_be_exact=True, step_seconds=0.0, all_processes=0)
+    return choose_trial(guess_link(unmeasured, round_trip), given) or choose_probe(conditions.weights, given)
+
+
+def find_exact_choice(parsed: ParsedStrategy, conditions: Conditions, trial: Choice) -> Choice | None:
+    """Return the exact steps that `auto` keeps after its `trial`, if any."""
+    choice = choose(conditions._replace(may_be_exact=trial.is_exact), _list_given(parsed))
+    return choice if choice.is_exact else None
+
+
+def _list_given(parsed: ParsedStrategy) -> dict[str, Any]:
+    return {name: value for name, value in parsed.options.items() if name in Choice._fields}
 
 
 def to_choice(strategy: DiLoCo | StreamingDiLoCo) -> Choice:

@@ -13,13 +13,13 @@ from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS, choose_connections
 from anabranch.errors import UsageError
 from anabranch.models.transformer_shape import LORA_EXAMPLE, TransformerShape, lists_sizes
+from anabranch.planning.batches import count_passes, divide_into_passes
 from anabranch.planning.operations import MILESTONES
 from anabranch.planning.scripts import FIRST_NODE, KEYS, to_file_name
 from anabranch.planning.sites import name_sites
 from anabranch.planning.topology import RelayLink, Topology
 from anabranch.planning.transformer_profile import TransformerSizes
 from anabranch.planning.workers import Share
-from anabranch.simulation.parallelism import WorkerLayout
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.sites import parse_relay_address
 from anabranch.strategies import Strategy
@@ -55,6 +55,7 @@ class Job:
         is_unequal: Whether the sites differ from each other.
         relay: The coordinator's link, if the sites' traffic passes through it.
         backup: The URL of the backups.
+        split: The `auto` that the commands name in place of its choice, if the sites split their batches.
     """
 
     model: str
@@ -67,6 +68,7 @@ class Job:
     relay: RelayLink | None = None
     optimizer: str = "adamw"
     backup: str | None = None
+    split: ParsedStrategy | None = None
 
     @property
     def has_sites(self) -> bool:
@@ -132,15 +134,13 @@ class Job:
             raise UsageError("asynchronous strategies need a placement of their servers")
         if any(share.topology.size > 1 for share in shares) and capabilities.exchange.needs_full_model:
             raise UsageError("each GPU would need the full model")
-        common = list(self._list_strategy(parsed, strategy))
-        for name, value in outer.items():
-            common += [f"--{name.replace('_', '-')}", value]
-        folder = f"runs/{to_file_name(parsed.label)}"
+        common = [*self._list_data(), "--model", self.model, *self._list_strategy(parsed, strategy, outer)]
+        folder = f"runs/{to_file_name((self.split or parsed).label)}"
         if not self.has_sites:
             nodes = -(-topology.workers // topology.per_node) * topology.span
             if topology.workers % min(topology.per_node, topology.workers):
                 raise UsageError("the nodes would have unequal numbers of workers")
-            options = [*common, *self._list_training(shares[0], learning_rate), "--workers", topology.workers]
+            options = [*common, *self._list_training(shares, 0, learning_rate), "--workers", topology.workers]
             return (
                 _launch(
                     nodes,
@@ -158,12 +158,21 @@ class Job:
         prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " if needed > chosen > 0 else ""
         required = ["--min-replicas", len(shares)]
         if capabilities.exchange.sites == "elastic":  # The others train on while a site rejoins.
-            required = ["--start-sites", len(shares), "--min-replicas", len(shares) - 1]
+            required = [
+                "--start-sites",
+                len(shares),
+                "--min-sites" if self.split else "--min-replicas",
+                len(shares) - 1,
+            ]
         commands = [self._host_coordinator()]
-        for site, (share, name) in enumerate(zip(shares, name_sites([each.batch for each in shares]), strict=True)):
-            options = [*common, *self._list_training(share, learning_rate)]
+        names = name_sites([each.batch for each in shares])
+        if self.split:  # All sites read all data.
+            names = [f"site-{site}" for site in range(len(shares))]
+        for site, (share, name) in enumerate(zip(shares, names, strict=True)):
+            options = [*common, *self._list_training(shares, site, learning_rate)]
             options += ["--join", self.coordinator or COORDINATOR, *required, "--site", name]
             options += ["--token-file", f"site-{site}.token"] if self.relay else []
+            options += ["--wait-for-job"] if self.split and site else []  # The first site's batch is the job's.
             nodes = share.topology.span
             options += [*self._list_backup(), "--out", f"{folder}-site-{site}"]
             commands.append(prefix + _launch(nodes, share.topology.size // nodes, options))
@@ -175,7 +184,12 @@ class Job:
             return ()
         commands = []
         for site, share in enumerate(shares[1:], 1):
-            options = [f"site-{site}.token", *self._list_data(), *self._list_batch(share), *self._list_speed(share)]
+            options = [
+                f"site-{site}.token",
+                *self._list_data(),
+                *self._list_batch(shares, site),
+                *self._list_speed(share),
+            ]
             options += ["--join", self.coordinator] if self.coordinator else []
             options += [] if _is_published(self.model) else ["--model", self.model]
             command = shlex.join(["anabranch", "join", *map(str, options), *self._list_backup()])
@@ -189,9 +203,19 @@ class Job:
         data = self.data or DATA
         return [f"--data={data}"] if data.startswith("-") else ["--data", data]  # A path may begin with a dash.
 
-    def _list_batch(self, share: Share) -> list[object]:
+    def _list_batch(self, shares: Sequence[Share], site: int) -> list[object]:
+        share = shares[site]
         passes = count_passes(share.step.layout, share.batch)
-        return ["--batch-size", share.batch // passes, "--accumulate", passes]
+        size = share.batch // passes
+        if self.split and site:
+            return ["--batch-size", size]
+        if self.split:
+            size, passes = divide_into_passes(shares)
+        return ["--batch-size", size, "--accumulate", passes]
+
+    def count_split_steps(self, shares: Sequence[Share]) -> int:
+        """Return the steps in which the batch of `divide_into_passes` covers the budget."""
+        return math.ceil(self.steps * sum(share.batch for share in shares) / math.prod(divide_into_passes(shares)))
 
     def _list_speed(self, share: Share) -> Iterator[str]:
         yield from ("--dtype", _DTYPES[share.step.layout.dtype])
@@ -206,24 +230,32 @@ class Job:
             hosting = ["--listen", f"{'[::]' if ':' in host else '0.0.0.0'}:{port}", "--keys", KEYS]
         return shlex.join(["anabranch", "coordinator", *hosting])
 
-    def _list_strategy(self, parsed: ParsedStrategy, strategy: Strategy) -> Iterator[object]:
+    def _list_strategy(
+        self, parsed: ParsedStrategy, strategy: Strategy, outer: Mapping[str, float]
+    ) -> Iterator[object]:
+        if self.split:
+            yield from ("--strategy", self.split.name, *self.split.words, "--split-batches")
+            return
         capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
-        yield from self._list_data()
-        yield from ("--model", self.model, "--strategy", to_standard_value("strategy", parsed.name), *parsed.words)
+        yield from ("--strategy", to_standard_value("strategy", parsed.name), *parsed.words)
         for name in ("every", "local_after"):  # `train` would choose these for the length of the data.
             if name in flags and name not in parsed.options and (value := getattr(strategy, flags[name])) is not None:
                 yield from (f"--{name.replace('_', '-')}", value)
         is_plain = capabilities.averages_gradients and capabilities.exchange.codec == NONE and "compress" in flags
         if self.has_half_gradients and is_plain and "compress" not in parsed.options and self.topology.workers > 1:
             yield from ("--compress", "bf16")
+        for name, value in outer.items():
+            yield from (f"--{name.replace('_', '-')}", value)
 
     def _space(self, times: int) -> int:
         """Return the steps between events that happen up to that many `times`, but too rarely to slow a short run."""
         return min(self.steps, max(_MIN_SPACING, self.steps // times))
 
-    def _list_training(self, share: Share, learning_rate: float | None) -> Iterator[object]:
+    def _list_training(self, shares: Sequence[Share], site: int, learning_rate: float | None) -> Iterator[object]:
+        share = shares[site]
+        steps = self.count_split_steps(shares) if self.split else self.steps
         layout = share.step.layout
-        yield from (*self._list_batch(share), "--max-steps", self.steps, "--optimizer", self.optimizer)
+        yield from (*self._list_batch(shares, site), "--max-steps", steps, "--optimizer", self.optimizer)
         default: Any = 1e-3
         with suppress(UsageError):
             defaults = ModelDescription.parse(self.model).training_defaults
@@ -244,11 +276,6 @@ def _is_published(model: str) -> bool:
         description = ModelDescription.parse(model)
         return description.kind != "function" and not Path(description.with_absolute_folder().name).is_absolute()
     return False
-
-
-def count_passes(layout: WorkerLayout, batch: int) -> int:
-    """Return the number of microbatches in a worker's step on `batch` examples."""
-    return math.ceil(math.ceil(batch / layout.data) / (layout.microbatch or batch))
 
 
 def name_model(model: Any, profile: ModelProfile) -> str | None:

@@ -59,6 +59,9 @@ class PlanRow:
             coordinator with an https:// address.
         checkpoint_bytes: Size of one worker's checkpoint.
         rejoin_seconds: Time in which a site that was lost receives the job's state, if the link is otherwise idle.
+        shares: Each site's share of every batch, if the sites split their batches as under `auto`. Empty if each adds
+            a batch of its own.
+        loss_penalty_range: The lowest and the highest plausible value of a `loss_penalty` by the rule of `auto`.
     """
 
     strategy: str
@@ -96,6 +99,8 @@ class PlanRow:
     join_commands: tuple[str, ...] = ()
     checkpoint_bytes: float | None = None
     rejoin_seconds: float | None = None
+    shares: tuple[float, ...] = ()
+    loss_penalty_range: tuple[float, float] | None = None
 
 
 @dataclass(frozen=True)
@@ -103,7 +108,7 @@ class PlanSite:
     """The part that one of several unequal sites has in the recommended strategy.
 
     Attributes:
-        name: Its `--site`, which selects its share of the data.
+        name: Its `--site` in the rows that add batches, which selects its share of the data.
         device: Name of its GPUs, or "CPU".
         devices: Number of its GPUs or CPU processes.
         nodes: Number of its nodes.
@@ -170,7 +175,9 @@ def rank_row(row: PlanRow) -> tuple[bool, bool, bool, float]:
     """Return a key that sorts the rows that fit and can run first, by their time to equal loss.
 
     A row of unknown loss counts with its `token_allowance`. Without that, it follows the others by its total time.
+    Split batches win a near tie, since they follow the real speeds and need no plan to be right.
     """
     is_unusable = row.total_seconds is None or row.fits is False
     is_poor = row.equal_loss_seconds is None and row.token_allowance is None
-    return is_unusable, row.obstacle is not None, is_poor, get_expected_seconds(row) * (row.token_allowance or 1)
+    seconds = get_expected_seconds(row) * (row.token_allowance or 1)
+    return is_unusable, row.obstacle is not None, is_poor, seconds / (1 + NEAR_TIE) if row.shares else seconds

@@ -275,7 +275,7 @@ def _make_plan(
     sites = _describe_sites(planner, lead)
     alone = time_largest_site(planner)
     speedups = predict_site_speedup(planner, lead, alone) if alone and lead.row.total_seconds else None
-    others += notes.describe_speedup(is_bound=speedups[1] is None) if speedups else ()
+    others += notes.describe_speedup(is_bound=speedups[1] is None) if speedups and not lead.row.shares else ()
     return Plan(
         model=profile.name,
         parameters=profile.parameters,

@@ -20,7 +20,7 @@ from anabranch.planning.figures import MARGIN
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, DiLoCo, Strategy, StreamingDiLoCo
 from anabranch.strategies.registry.declaration import get_capabilities
-from anabranch.strategies.sync.choice import WASTE_OF_BATCH, Choice, Conditions, predict_waste
+from anabranch.strategies.sync.choice import WASTE_OF_BATCH, Choice, Conditions, predict_run_waste, predict_waste
 from anabranch.training.outer_settings import PUBLISHED_MOMENTUM, get_published_rate
 from anabranch.utils.formatting import format_large_count
 
@@ -45,7 +45,7 @@ _E, _A, _ALPHA, _B, _BETA = 1.8172, 482.01, 0.3478, 2085.43, 0.3658
 _BATCH_TOLERANCE = 4
 _CRITICAL_OVERHEAD = 0.2  # the share of further tokens by which Zhang et al. 2024 define the critical batch
 _UNCERTAINTY = 2  # the factor by which the critical batch, or the waste of `auto`, may be off
-_OWN_RUNS = "our own runs of tiny transformers, since no published run covers it"
+_OWN_RUNS = "our own runs of tiny transformers, since we know of no published ones"
 
 
 class LossCost(NamedTuple):
@@ -60,6 +60,7 @@ class LossCost(NamedTuple):
         allowance: The factor by which such a strategy is ranked, or None if more tokens would not make up for it.
         is_known_to_be_poor: Whether it has too few rounds, an extreme outer step, or has missed a comparison's target.
         basis: What the factor rests on, unless on the law or a comparison.
+        penalty_range: The lowest and the highest plausible penalty, by the rule of `auto`.
     """
 
     penalty: float | None = None
@@ -70,6 +71,7 @@ class LossCost(NamedTuple):
     allowance: float | None = None
     is_known_to_be_poor: bool = False
     basis: str = ""
+    penalty_range: tuple[float, float] | None = None
 
     @property
     def has_evidence(self) -> bool:
@@ -90,26 +92,38 @@ def compute_token_factor(parameters: float, tokens: float, penalty: float) -> fl
     return math.pow(1 - excess / reducible, -1 / _BETA) if excess < reducible else math.inf
 
 
+def _to_penalty(parameters: float, tokens: float, factor: float) -> float:
+    """Return the penalty for which `compute_token_factor` gives `factor`."""
+    reducible = _B / math.pow(tokens, _BETA)
+    share = (1 - math.pow(factor, -_BETA)) * reducible / (_E + _A / math.pow(parameters, _ALPHA) + reducible)
+    return share / (1 - share)
+
+
 def predict_carry_cost(
     conditions: Conditions, choice: Choice, worth: float, profile: ModelProfile, tokens: int
 ) -> LossCost:
     """Return the cost of a `choice` by the rule of `auto`, if all batches are `worth` that many of the largest.
 
-    A large model's penalty is at least that of the law, extended to this period.
+    With local steps, a large model's penalty is at least that of the law, extended to this period.
     """
     size = profile.parameters
-    factor = (1 + (worth - 1) * predict_waste(conditions, choice)) / (1 + (worth - 1) * WASTE_OF_BATCH)
+    if choice.is_exact and choice.compress == NONE:
+        return LossCost(0.0, 1.0, (1.0, 1.0), penalty_range=(0.0, 0.0))
+    if conditions.is_split:
+        factor = 1 + (worth - 1) * predict_run_waste(conditions, choice)
+    else:
+        factor = (1 + (worth - 1) * predict_waste(conditions, choice)) / (1 + (worth - 1) * WASTE_OF_BATCH)
     high = 1 + _UNCERTAINTY * (factor - 1)
-    reducible = _B / tokens**_BETA
-    share = (1 - factor**-_BETA) * reducible / (_E + _A / size**_ALPHA + reducible)
-    penalty = share / (1 - share)  # the inverse of `compute_token_factor`
-    if has_batch_law(profile, tokens):
+    penalty = _to_penalty(size, tokens, factor)
+    highest = _to_penalty(size, tokens, high)
+    if has_batch_law(profile, tokens) and not choice.is_exact:
         period = choice.every * (1 if choice.compress in CODECS else 2)  # Much of an update then waits for a round.
         penalty = max(penalty, compute_penalty(size, worth, period))
         factor = compute_token_factor(size, tokens, penalty)
         high = max(high, compute_token_factor(size, tokens, penalty + MARGIN))
     allowance = MARGIN_OF_EXTRAPOLATION if size > _MAX_PARAMETERS and factor < math.inf else None  # as for the law
-    return LossCost(penalty, factor, (1.0, high), allowance=allowance, basis=_OWN_RUNS)
+    penalties = min(0.0, penalty - MARGIN), max(highest, penalty + MARGIN)
+    return LossCost(penalty, factor, (1.0, high), allowance=allowance, basis=_OWN_RUNS, penalty_range=penalties)
 
 
 def choose_published_settings(strategy: DiLoCo | StreamingDiLoCo, workers: int) -> dict[str, float]:

@@ -1,9 +1,11 @@
 """The sentences that tell what a plan assumes and leaves out."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 
 from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS
+from anabranch.planning.batches import divide_into_passes
 from anabranch.planning.candidates import SGD
 from anabranch.planning.commands import COORDINATOR, DATA, MODEL, Job
 from anabranch.planning.figures import MARGIN, NEAR_TIE
@@ -34,7 +36,9 @@ def list_warnings(planner: Planner, outcomes: Sequence[Outcome], lead: Outcome) 
         yield from _describe_full_sites(outcomes)
     if not lead.shares:
         return
-    yield from _describe_rounds(lead.row.strategy, lead.candidate.strategy, job.steps)
+    if not lead.candidate.exact:
+        yield from _describe_rounds(lead.row.strategy, lead.candidate.strategy, job.steps)
+    yield from _describe_rounded_batch(planner, lead)
     if lead.command_gap:
         yield f"There are no commands for {lead.row.strategy}, because {lead.command_gap}."
     yield from _describe_substitutes(planner, lead)
@@ -48,6 +52,16 @@ def list_warnings(planner: Planner, outcomes: Sequence[Outcome], lead: Outcome) 
             f"The batch cannot be divided evenly, so the step of site {seconds.index(max(seconds))} is "
             f"{max(seconds) / min(seconds):.2f} times as long as that of site {seconds.index(min(seconds))}. Another "
             "global batch may divide better."
+        )
+
+
+def _describe_rounded_batch(planner: Planner, outcome: Outcome) -> Iterator[str]:
+    if not (outcome.row.shares and outcome.row.commands):
+        return
+    if (batch := math.prod(divide_into_passes(outcome.shares))) != planner.batch:
+        yield (
+            f"The commands of auto take {planner.job.count_split_steps(outcome.shares):,} steps with a batch of "
+            f"{batch:,}, because site 0 cannot divide {planner.batch:,} into equal passes."
         )
 
 
@@ -103,9 +117,16 @@ def describe_outcomes(planner: Planner, outcomes: Sequence[Outcome], lead: Outco
         )
     for outcome in outcomes:
         if outcome.simulator:
-            yield from describe_strategy(outcome.row.strategy, outcome.simulator.strategy, job.steps)
+            yield from _describe_rounded_batch(planner, outcome)
+            if not outcome.candidate.exact:
+                yield from describe_strategy(outcome.row.strategy, outcome.simulator.strategy, job.steps)
             if outcome.row.layout != lead.row.layout:
                 yield f"{outcome.row.strategy} has another layout: {outcome.row.layout}."
+    if any(outcome.row.shares for outcome in outcomes):
+        yield (
+            "Under auto, the sites split each batch by their measured speeds, and choose their settings for the real "
+            "link. Under any other strategy, each site adds a fixed batch from its own part of the data."
+        )
     for gap, names in _group(outcomes, lambda each: each.command_gap).items():
         yield f"There are no commands for {names}, because {gap}."
     step = find_slowest(lead.shares or planner.shares).step

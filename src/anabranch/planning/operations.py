@@ -32,12 +32,14 @@ def find_overload(shares: Sequence[Share]) -> str | None:
     return None
 
 
-def add_operations(row: PlanRow, strategy: Strategy, share: Share, buffers: float, sites: Topology | None) -> PlanRow:
+def add_operations(
+    row: PlanRow, strategy: Strategy, share: Share, buffers: float, sites: Topology | None, *, is_exact: bool = False
+) -> PlanRow:
     """Return `row` with the size of the checkpoint of a worker like `share`, and the time to rejoin any `sites`."""
     value_bytes = max(4, share.step.layout.value_bytes)
     trained = share.profile.trainable_parameters * value_bytes
     stored = share.profile.parameters * value_bytes + _OPTIMIZER_STATES * trained + buffers
-    copies = 1 + bool(getattr(strategy, "outer_momentum", 0))
+    copies = 1 + (_OPTIMIZER_STATES if is_exact else bool(getattr(strategy, "outer_momentum", 0)))
     seconds = copies * trained / sites.share_link().bandwidth if sites else None
     return replace(row, checkpoint_bytes=stored, rejoin_seconds=seconds)
 

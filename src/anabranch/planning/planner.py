@@ -8,7 +8,16 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.planning.candidates import check_plannable, create_strategy, match_compared, resolve_auto, to_choice
+from anabranch.planning.batches import split_batch
+from anabranch.planning.candidates import (
+    check_plannable,
+    create_strategy,
+    find_exact_choice,
+    find_trial,
+    match_compared,
+    resolve_auto,
+    to_choice,
+)
 from anabranch.planning.commands import Job
 from anabranch.planning.figures import PlanRow, rank_row
 from anabranch.planning.layout_search import choose_layout
@@ -33,7 +42,7 @@ from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.strategies import Allreduce, DiLoCo, Strategy, StreamingDiLoCo
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy
-from anabranch.strategies.sync.choice import Conditions, with_outer_settings
+from anabranch.strategies.sync.choice import Choice, Conditions, with_outer_settings
 from anabranch.training.outer_settings import OUTER_OPTIONS, choose_outer_settings
 from anabranch.utils.status import logger
 
@@ -41,7 +50,11 @@ _TIE = 0.99  # A longer period or a stronger codec must gain 1%.
 
 
 class Candidate(NamedTuple):
-    """A strategy before its time is known. `outer` holds the outer settings that the plan has chosen for it."""
+    """A strategy before its time is known. `outer` holds the outer settings that the plan has chosen for it.
+
+    If the sites split their batches, `split` is the `auto` that their commands name, and `strategy` has its local
+    steps. It begins with a `trial`, and takes the `exact` steps instead, if there are any.
+    """
 
     label: str
     parsed: ParsedStrategy
@@ -50,6 +63,9 @@ class Candidate(NamedTuple):
     cost: LossCost
     compared: ComparedStrategy | None = None
     is_auto: bool = False
+    split: ParsedStrategy | None = None
+    trial: Choice | None = None
+    exact: Choice | None = None
 
     @property
     def is_measured(self) -> bool:
@@ -77,6 +93,7 @@ class Planner:
         unequal: The sites, if they differ from each other.
         prices: The price of a device for an hour at each worker, if any.
         egress_price: The price of a gigabyte that leaves a site.
+        is_split: Whether the sites divide each batch by their speeds.
     """
 
     job: Job
@@ -86,6 +103,7 @@ class Planner:
     measured: MeasuredSteps | None
     prices: tuple[float, ...]
     egress_price: float | None
+    is_split: bool = False
 
     @property
     def batch(self) -> int:
@@ -119,6 +137,7 @@ class Planner:
             processes=min(sizes),
             is_on_cpu=slowest.topology.cluster.nodes.accelerator is None,
             all_processes=sum(sizes),
+            is_split=self.is_split,
         )
         return add_link(conditions, replace(slowest.topology, relay=job.relay))
 
@@ -177,12 +196,25 @@ class Planner:
         worker = profile, topology.cluster, topology.size, batch
         return choose_layout(*worker, reserved_bytes=buffers, overlapped_seconds=overlapped, **self.fixed)
 
+    def assess_auto(self, label: str, parsed: ParsedStrategy) -> Candidate:
+        """Return what `auto`, with the options of `parsed`, chooses for the sites."""
+        resolved = resolve_auto(parsed, self.conditions)
+        candidate = self._assess(resolved.label, resolved)._replace(
+            is_auto=True, split=parsed if self.is_split else None
+        )
+        topology = self.job.topology
+        trial = find_trial(parsed, self.conditions, 2 * topology.link.latency)
+        candidate = candidate._replace(trial=trial)
+        exact = find_exact_choice(parsed, self.conditions, trial)
+        if exact and not topology.cluster.stragglers:  # Only local steps can be simulated with those.
+            name = f"{exact.flags} --split-batches"  # Another row may have the same codec.
+            candidate = candidate._replace(label=name, exact=exact, cost=self._predict_rule_cost(exact), compared=None)
+        return candidate if label == parsed.label else candidate._replace(label=label)
+
     def _assess(self, label: str, parsed: ParsedStrategy) -> Candidate:
         """Create the strategy, choose the outer settings that it leaves open, and predict its loss."""
         if parsed.name == AUTO and parsed.user_strategy is None and self.job.has_sites:
-            resolved = resolve_auto(parsed, self.conditions)
-            label = resolved.label if label == parsed.label else label
-            return self._assess(label, resolved)._replace(is_auto=True)
+            return replace(self, is_split=not parsed.options.get("weight_by_examples")).assess_auto(label, parsed)
         parsed, compared = match_compared(parsed, self.measured) if self.measured else (parsed, None)
         strategy, profile = create_strategy(parsed), self.shares[0].profile
         workers, steps = len(self.shares), self.job.steps
@@ -214,18 +246,19 @@ class Planner:
     def _assess_carry(self, candidate: Candidate, strategy: StreamingDiLoCo, *, is_open: bool) -> Candidate:
         """Give a delay-corrected merge the outer settings of `auto`, if they are open, and that rule's loss."""
         job, row_choice = self.job, to_choice(strategy)
-        choice = with_outer_settings(row_choice, len(self.shares), job.steps, job.optimizer, {})
+        choice = with_outer_settings(row_choice, 1 if self.is_split else len(self.shares), job.steps, job.optimizer, {})
         if is_open:
             outer = {name: getattr(choice, name) for name in OUTER_OPTIONS}
             candidate = candidate._replace(strategy=replace(strategy, **outer), outer=outer)
         is_covered = (is_open or choice == row_choice) and choice.compress in (*CODECS, "1bit") and len(self.shares) > 1
         if candidate.is_measured or not is_covered:
             return candidate
+        return candidate._replace(cost=self._predict_rule_cost(choice))
+
+    def _predict_rule_cost(self, choice: Choice) -> LossCost:
         worth = self.batch / max(share.batch for share in self.shares)
-        tokens = self.batch_tokens * job.steps
-        return candidate._replace(
-            cost=predict_carry_cost(self.conditions, choice, worth, self.shares[0].profile, tokens)
-        )
+        tokens = self.batch_tokens * self.job.steps
+        return predict_carry_cost(self.conditions, choice, worth, self.shares[0].profile, tokens)
 
     def _bound_rank(self, candidate: Candidate) -> tuple[bool, bool, bool, float]:
         """Return a key that the `rank_row` of a variant of DiLoCo cannot be below."""
@@ -237,21 +270,28 @@ class Planner:
         return rank_row(add_loss_cost(row, candidate.cost))
 
     def _plan(self, candidate: Candidate) -> Outcome:
-        job, label, strategy = self.job, candidate.label, candidate.strategy
+        job = replace(self.job, split=candidate.split)
+        label, strategy = candidate.label, candidate.strategy
         logger.info(f"Planning {label}")
         try:
             check_plannable(strategy)
             buffers = self._make_simulator(strategy, self.shares).measure_memory()
             shares = self._choose_shares(strategy, buffers)
             simulator = self._make_simulator(strategy, shares)
+            fractions: tuple[float, ...] = ()
+            if candidate.split:
+                fractions, seconds = split_batch(shares)
+                conditions = self.conditions._replace(step_seconds=seconds)
+                simulator = replace(simulator, conditions=conditions, trial=candidate.trial, exact=candidate.exact)
             # One worker alone needs no room for a strategy.
             baseline = job.steps * self.batch * min(each.step.seconds / each.batch for each in self.shares)
             row = make_plan_row(label, simulator, shares, job.steps, baseline, buffers)
         except AnabranchError as error:
             return Outcome(PlanRow(label, reason=str(error)), candidate)
         row = self._add_cost(add_loss_cost(row, candidate.cost), simulator.topology)
-        row = replace(row, obstacle=job.find_obstacle(strategy), is_auto=candidate.is_auto)
-        row = add_operations(row, strategy, shares[0], buffers, simulator.topology if simulator.has_commits else None)
+        row = replace(row, obstacle=job.find_obstacle(strategy), is_auto=candidate.is_auto, shares=fractions)
+        sites = simulator.topology if simulator.has_commits else None
+        row = add_operations(row, strategy, shares[0], buffers, sites, is_exact=bool(candidate.exact))
         if job.has_sites and (overload := find_overload(shares)):
             return Outcome(row, candidate, simulator, shares, overload)
         # A tuned learning rate does not carry over to another model.

@@ -102,8 +102,9 @@ def _build_table_section(plan: Plan) -> Section:
 def _build_commands_section(plan: Plan) -> Section | None:
     if not ((best := find_best(plan)) and best.commands):
         return None
+    name = "auto with split batches" if best.shares else best.strategy
     text = (
-        f"These run {best.strategy}. The directory `{name_folders(plan)[best.strategy]}` has them as scripts, also for "
+        f"These run {name}. The directory `{name_folders(plan)[best.strategy]}` has them as scripts, also for "
         "Slurm. The other strategies have directories beside it."
     )
     blocks = (Code(capitalize_first(place), tuple(lines)) for place, lines in table.list_command_blocks(best).items())

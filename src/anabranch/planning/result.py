@@ -15,9 +15,9 @@ from anabranch.utils.files import check_local_path, make_folder, write_bytes, wr
 from anabranch.utils.platforms import delete_file
 
 PLAN_FILE = "plan.json"
-PLAN_FORMAT = 4
+PLAN_FORMAT = 5
 """Format 1 has no losses, costs, commands or layouts in its rows. Format 2 has no break-evens or unequal sites.
-Format 3 has no speed-up over one site, and no commands of `join`."""
+Format 3 has no speed-up over one site, and no commands of `join`. Format 4 has no split batches."""
 
 
 @dataclass(frozen=True)
@@ -54,8 +54,9 @@ class Plan(PlanFigures):
         alone_seconds: Time for the whole budget at the largest site alone, if there are several.
         advice: Sentences of the verdict on sites that are not worth adding, and on the relay.
         warnings: The notes that matter most, the most important first.
-        site_speedup: How many times as fast as the largest site alone the recommended strategy reaches a loss. That
-            site then has only its own batch, and so needs fewer tokens. None if only a bound is known.
+        site_speedup: How many times as fast as the largest site alone the recommended strategy is. With split batches,
+            it is `alone_seconds` over the row's `total_seconds`. With added ones it compares the times to equal loss,
+            for which that site's smaller batch needs fewer tokens. None if only a bound is known.
         site_speedup_range: The lowest and the highest plausible value of that, or None and the bound.
     """
 

@@ -39,6 +39,7 @@ from anabranch.strategies.sync.choice import (
     count_round_bytes,
     predict_serving,
     predict_step_seconds,
+    predict_trial_wait,
     predict_work,
 )
 from anabranch.training.plans import TRAINING
@@ -75,6 +76,7 @@ class RoundSimulator:
     dtype of the weights, or with `has_half_gradients` in 16 bits. With `has_commits`, sites that may fail and join
     agree on each round at their coordinator, and `conditions` describes them apart from their link.
     With `parameters`, the strategy sees only that many of the model's.
+    With `exact`, the sites take those steps, and only keep room for the strategy. Local steps follow a `trial`.
     """
 
     strategy: Strategy
@@ -85,6 +87,8 @@ class RoundSimulator:
     has_commits: bool = False
     parameters: int | None = None
     conditions: Conditions | None = None
+    trial: Choice | None = None
+    exact: Choice | None = None
 
     @property
     def step(self) -> StepEstimate:
@@ -99,7 +103,7 @@ class RoundSimulator:
         """Return the mean cost of a step in steady state, with `scale` times the bandwidth of the outermost link."""
         strategy, least = self.strategy, 0.0
         if self.conditions and isinstance(strategy, DiLoCo | StreamingDiLoCo):
-            choice = to_choice(strategy)
+            choice = self.exact or to_choice(strategy)
             if getattr(strategy, "carry", False) and not self.topology.cluster.stragglers:
                 return self._apply_rule(add_link(self.conditions, self.topology, scale), choice)
             if self.conditions.is_on_cpu:  # The same cores compress and encrypt.
@@ -116,9 +120,12 @@ class RoundSimulator:
     def _apply_rule(self, conditions: Conditions, choice: Choice) -> Cost:
         """Return the cost by the rule of `auto`. A real round advances within a step, and a simulated one does not."""
         topology, workers = self.topology, self.topology.workers
-        sent = workers * count_round_bytes(conditions.weights, workers, choice) * choice.fragments / choice.every
+        sent = workers * count_round_bytes(conditions.weights, workers, choice) / choice.round_steps
         leaving = (workers - workers / topology.ends) / (workers - 1) if topology.link_key == "between_sites" else 0
-        return Cost(predict_step_seconds(conditions, choice), sent, leaving * sent)
+        seconds = predict_step_seconds(conditions, choice)
+        if self.trial and not choice.is_exact:
+            seconds += predict_trial_wait(conditions, self.trial) / conditions.steps
+        return Cost(seconds, sent, leaving * sent)
 
     def measure_memory(self) -> int:
         """Return the bytes that the strategy keeps on a worker between steps, beside the model and its optimizer."""

@@ -102,6 +102,7 @@ def add_loss_cost(row: PlanRow, cost: LossCost) -> PlanRow:
         extrapolated_penalty=cost.extrapolated_penalty,
         token_allowance=cost.allowance,
         loss_basis=cost.basis or None,
+        loss_penalty_range=cost.penalty_range,
     )
 
 

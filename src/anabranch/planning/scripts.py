@@ -13,6 +13,7 @@ KEYS = "keys"
 
 _LAUNCHER = re.compile(r"(?:env \S+ )?torchrun (?:--nnodes (\d+))?.*? --nproc-per-node (\d+)")
 _IDENTITY = re.compile(r" --site ([\d/-]+) --token-file (site-\d+\.token) ")
+_SPLITTING_SITE = re.compile(r" --join (\S+) --start-sites \d+ --min-sites \d+ --site (site-\d+) --token-file ")
 _TIME_LIMIT, _WARNING_SECONDS = "24:00:00", 300
 _MAX_RESTARTS, _HEALTHY_SECONDS = 10, 3600  # A healthy run is longer than a site's wait for the others.
 
@@ -60,7 +61,11 @@ def name_commands(commands: Sequence[str]) -> dict[str, str]:
 def list_invitations(commands: Sequence[str]) -> list[str]:
     """Return the commands that make the tokens of the sites among `commands`."""
     sites = (site for command in commands for site in _IDENTITY.findall(command)[-1:])
-    return [f"anabranch invite {name} --keys {KEYS} > {file}" for name, file in sites]
+    splitting = (site for command in commands for site in _SPLITTING_SITE.findall(command)[-1:])
+    return [
+        *(f"anabranch invite {name} --keys {KEYS} > {file}" for name, file in sites),
+        *(f"anabranch invite {name} --keys {KEYS} --address {address} > {name}.token" for address, name in splitting),
+    ]
 
 
 def wrap_for_powershell(command: str, width: int) -> list[str]:
@@ -96,7 +101,7 @@ def name_folders(plan: PlanFigures) -> dict[str, str]:
     """Return the directory of each row's scripts below that of the plan, by the row's strategy."""
     folders: dict[str, str] = {}
     for number, row in enumerate(plan.rows):
-        folder = f"scripts/{to_file_name(row.strategy)}"
+        folder = f"scripts/{'auto' if row.shares else to_file_name(row.strategy)}"
         folders[row.strategy] = f"{folder}-{number}" if folder in folders.values() else folder
     return folders
 

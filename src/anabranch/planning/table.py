@@ -74,13 +74,15 @@ def format_commands(row: PlanRow | None) -> list[str]:
 
 def make_site_table(plan: PlanFigures) -> tuple[list[str], list[list[str]]]:
     """Return the headers and the rows of the table of unequal sites."""
-    return ["site", "devices", "nodes", "batch", "data", "step time", f"memory per {plan.device_kind}"], [
+    shares = best.shares if (best := find_best(plan)) else ()
+    part = "share" if shares else "data"
+    return ["site", "devices", "nodes", "batch", part, "step time", f"memory per {plan.device_kind}"], [
         [
             str(number),
             f"{site.devices:,} x {site.device}",
             f"{site.nodes:,}",
-            f"{site.batch:,}",
-            site.name,
+            f"{round(shares[number] * plan.global_batch) if shares else site.batch:,}",
+            f"{shares[number]:.0%}" if shares else site.name,
             format_long_duration(site.step_seconds),
             format_bytes(site.memory_bytes),
         ]

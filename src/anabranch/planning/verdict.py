@@ -23,7 +23,7 @@ def list_verdict(plan: PlanFigures) -> list[str]:
         return ["No strategy could be planned."]
     others = [row for row in _list_usable(plan) if row is not best]
     sentences = [
-        _describe_time(plan, best, others),
+        _describe_split(best) if best.shares else _describe_time(plan, best, others),
         *([f"These sites cannot run it, because {best.obstacle}."] if best.obstacle else []),
         *_describe_loss(best, others),
         *_describe_faster(best, others),
@@ -37,27 +37,51 @@ def list_verdict(plan: PlanFigures) -> list[str]:
     if best.obstacle:
         return [*sentences, f"{alone}.", *plan.advice]
     speedup = ratio if plan.site_speedup is None else plan.site_speedup
-    answer = _answer(plan, best, speedup)
-    if speedup <= 1:
-        return [answer, f"{alone}.", "For its commands, plan that site alone, as one worker.", *sentences, *plan.advice]
-    return [answer, *sentences, f"{alone} for the same {_name_unit(plan)}.", *_describe_gain(plan), *plan.advice]
+    # A job that ends sooner is worth nothing if one site would reach its loss first.
+    gain = min(speedup, ratio) if best.shares else speedup
+    answer = _answer(plan, best, speedup, gain)
+    if not best.shares:
+        alone += f" for the same {_name_unit(plan)}"
+        if plan.site_speedup:
+            alone += (
+                f", or {format_long_duration(speedup * get_expected_seconds(best))} to that loss with its own batch"
+            )
+    sentences.insert(1, f"{alone}.")
+    if gain <= 1:
+        return [answer, *sentences, "For the commands of one site, plan that site alone, as one worker.", *plan.advice]
+    split = [_describe_split(row) for row in others if row.shares][:1]
+    return [answer, *sentences, *split, *_describe_gain(plan), *plan.advice]
+
+
+def _describe_split(row: PlanRow) -> str:
+    *shares, last = (f"{share:.0%}" for share in row.shares)
+    listed = "equally" if set(shares) == {last} else f"into {', '.join(shares)} and {last}"
+    time = _format_time(row.total_seconds, _get_budget_range(row))
+    return f"With auto, the sites split each batch {listed}, and end in {time}."
+
+
+def _format_time(seconds: float | None, bounds: tuple[float | None, float | None] | None) -> str:
+    text = format_range(bounds)
+    return format_long_duration(seconds or 0.0) + (f" ({text})" if text else "")
 
 
 def _name_unit(plan: PlanFigures) -> str:
     return "tokens" if plan.sequence_length else "examples"
 
 
-def _answer(plan: PlanFigures, best: PlanRow, speedup: float) -> str:
-    """Return whether the other sites help. `speedup` is the best guess, and an older plan has no other."""
+def _answer(plan: PlanFigures, best: PlanRow, speedup: float, gain: float) -> str:
+    """Return whether the other sites help. `speedup` is the best guess, and `gain` is that at equal loss."""
     low, high = plan.site_speedup_range or (None, speedup)
     is_one = (plan.sites if plan.sites > 1 else plan.workers) == 2
-    if speedup <= 1:
+    if gain <= 1:
         path = " through the relay" if any("--token-file" in command for command in best.commands) else ""
         verb = f"{'is' if is_one else 'are'} {'probably ' if high > 1 else ''}not worth adding{path}"
     else:
-        verb = ("helps" if is_one else "help") if low and low > 1 else "may help"
+        verb = ("helps" if is_one else "help") if low and low * gain / speedup > 1 else "may help"
     figure = f"at most {high:.2f}" if low is None else f"{speedup:.2f} ({low:.2f} to {high:.2f})"
     subject = "The other site" if is_one else "The other sites"
+    if best.shares:
+        return f"{subject} {verb}: the same job is {speedup:.2f} times as fast as on {_name_largest_site(plan)}."
     return f"{subject} {verb}: the job is {figure} times as fast as {_name_largest_site(plan)}."
 
 
@@ -80,8 +104,12 @@ def _name_largest_site(plan: PlanFigures) -> str:
 
 def get_time_range(row: PlanRow) -> tuple[float | None, float | None] | None:
     """Return the range of the time to equal loss, or without one, that of the time for the budget."""
-    if row.equal_loss_range or not (row.step_range and row.step_seconds and row.total_seconds):
-        return row.equal_loss_range
+    return row.equal_loss_range or _get_budget_range(row)
+
+
+def _get_budget_range(row: PlanRow) -> tuple[float, float] | None:
+    if not (row.step_range and row.step_seconds and row.total_seconds):
+        return None
     low, high = (row.total_seconds * seconds / row.step_seconds for seconds in row.step_range)
     return low, high
 
@@ -98,8 +126,7 @@ def _list_usable(plan: PlanFigures) -> list[PlanRow]:
 
 def _describe_time(plan: PlanFigures, best: PlanRow, others: list[PlanRow]) -> str:
     is_first_to_loss = best.equal_loss_seconds and any(row.equal_loss_seconds for row in others)
-    bounds = format_range(get_time_range(best))
-    time = format_long_duration(get_expected_seconds(best)) + (f" ({bounds})" if bounds else "")
+    time = _format_time(get_expected_seconds(best), get_time_range(best))
     if best.loss_basis and best.equal_loss_seconds:  # Its steps are known much better than its loss.
         name = "The choice of auto" if best.is_auto else best.strategy
         steps = format_long_duration(best.total_seconds or 0.0)
@@ -117,8 +144,21 @@ def _describe_time(plan: PlanFigures, best: PlanRow, others: list[PlanRow]) -> s
     return f"{best.strategy} finishes the steps{first} in {time}{speedup}."
 
 
+def _describe_split_loss(row: PlanRow) -> Iterator[str]:
+    if row.loss_penalty == 0:
+        yield "The sites average their gradients in every step, so the loss is that of one site."
+        return
+    if row.loss_penalty_range:
+        low, high = row.loss_penalty_range
+        yield f"By our runs of tiny models, the loss ends {row.loss_penalty:.1%} higher ({low:+.1%} to {high:+.1%})."
+    if row.equal_loss_seconds:
+        yield f"Equal loss would take {format_long_duration(row.equal_loss_seconds)}."
+
+
 def _describe_loss(best: PlanRow, others: list[PlanRow]) -> Iterator[str]:
-    if best.loss_basis:
+    if best.shares and best.equal_loss_range:
+        yield from _describe_split_loss(best)
+    elif best.loss_basis:
         yield f"Its loss penalty rests on {best.loss_basis}."
     elif penalty := best.loss_penalty:
         bounds = f"{penalty - MARGIN:+.1%} to {penalty + MARGIN:+.1%}"

@@ -36,6 +36,10 @@ from anabranch.comm.compression import NONE, make_codec
 from anabranch.optim.settings import ADAMS
 
 PUBLISHED_MOMENTUM = 0.9
+ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
+NEAR_BYTES_PER_SECOND = 100e6  # assumed in its place if the round trip is that of a local network
+_NEAR_SECONDS = 0.005
+_ASSUMED_STEP_SECONDS = 1.0
 _PUBLISHED_RATES = {8: 0.8, 2: 0.6, 1: 0.4}  # by the least number of sites
 _PUBLISHED_PERIOD = 30
 _LEAST_ROUNDS = 40
@@ -183,15 +187,33 @@ def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]
     return [each for each in choices if is_allowed and _count_bytes_per_value(each.compress) >= 0.5]
 
 
+def guess_link(conditions: Conditions, round_trip: float) -> Conditions:
+    """Return the `conditions` that a lone site expects with a second one, of which it knows only the `round_trip`."""
+    return conditions._replace(
+        sites=2,
+        step_seconds=conditions.step_seconds or _ASSUMED_STEP_SECONDS,
+        latency=round_trip,
+        bytes_per_second=NEAR_BYTES_PER_SECOND if round_trip < _NEAR_SECONDS else ASSUMED_BYTES_PER_SECOND,
+    )
+
+
 def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
-    """Return the exact steps with which to measure a link, or None if by a `guess` of it they would cost too much."""
+    """Return the exact steps with which to measure a link, or None if by a `guess` of it they would cost too much.
+
+    Large gradients get the strongest codec that does the optimizer no harm, which for Muon is not `fp4`.
+    """
     if not (choices := list_exact(guess, given)):
         return None
     is_small = count_round_bytes(guess.weights, 2, choices[0]) < _NEGLIGIBLE_SECONDS * guess.bytes_per_second
     harmless = [each for each in choices if _predict_codec_loss(each.compress, guess.optimizer) <= _EXACT_CODEC_LOSS]
     choice = harmless[-1] if harmless and not is_small else choices[0]
     budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
-    return choice if guess.must_be_exact or is_small or _TRIAL_ROUNDS * predict_wait(guess, choice) < budget else None
+    return choice if guess.must_be_exact or is_small or predict_trial_wait(guess, choice) < budget else None
+
+
+def predict_trial_wait(conditions: Conditions, trial: Choice) -> float:
+    """Return the seconds for which sites wait in all rounds of the settings with which they measure their link."""
+    return _TRIAL_ROUNDS * predict_wait(conditions, trial)
 
 
 def choose_probe(weights: int, given: Mapping[str, Any]) -> Choice:
@@ -307,6 +329,12 @@ def predict_waste(conditions: Conditions, choice: Choice) -> float:
     return waste + odds / (1 + odds)
 
 
+def predict_run_waste(conditions: Conditions, choice: Choice) -> float:
+    """Return the waste of a whole run with split batches, which compares local steps fairly with exact ones."""
+    waste = predict_waste(conditions, choice)
+    return waste if conditions.sites <= 2 or choice.is_exact else _WHOLE_RUN_WASTE * waste
+
+
 def _predict_split_waste(conditions: Conditions, period: int) -> float:
     """Return the part of the waste of split batches that is due to the `period`."""
     steps = min(max(conditions.steps or _ASSUMED_STEPS, _FITTED_STEPS), _LONG_RUN_STEPS)
@@ -337,12 +365,10 @@ def predict_speed_up(conditions: Conditions, choice: Choice, worth: float | None
     `worth` is the sum of their batches over the batch of that one. Default: they are equal.
     """
     worth = worth or conditions.sites
-    waste = predict_waste(conditions, choice)
+    waste = (predict_run_waste if conditions.may_be_exact else predict_waste)(conditions, choice)
     # A plan leaves this out, since it has a law for the size of the batch.
     if conditions.optimizer in _PLAIN_ADAMS and not conditions.is_split:
         waste += _ADAM_BATCH_WASTE * math.sqrt(_compute_shortness(conditions))
-    if conditions.may_be_exact and conditions.sites > 2 and not choice.is_exact:
-        waste *= _WHOLE_RUN_WASTE
     fewer_steps = worth / (1 + (worth - 1) * waste)
     return fewer_steps * conditions.step_seconds / predict_step_seconds(conditions, choice)
 

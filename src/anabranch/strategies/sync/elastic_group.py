@@ -386,8 +386,8 @@ class ElasticGroup:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
         if self._exact:
-            own = self._exact[0]
-            work = self.steps.describe_step(self._task.steps, own.examples, is_counted=own.is_counted)
+            contribution = self._exact[0]
+            work = self.steps.describe_step(self._task.steps, contribution.examples, is_counted=contribution.is_counted)
         else:
             work = self.steps.end_round(span, steps)
         inner_rate, initial_rate = (0.0, 0.0) if self._exact else self.read_rates()
@@ -620,8 +620,8 @@ class ElasticGroup:
         """Return the range of the flat weights for each of the `tensors` that has a value per weight."""
         if self._layout is None:
             return {}
-        whole = [name for name in tensors if name.startswith(_OPTIMIZER + PER_WEIGHT)]
-        spans = dict.fromkeys([*whole, *self._roles.list_names("local weights")], self._layout.whole)
+        per_weight = [name for name in tensors if name.startswith(_OPTIMIZER + PER_WEIGHT)]
+        spans = dict.fromkeys([*per_weight, *self._roles.list_names("local weights")], self._layout.whole)
         for role in ("global weights", "outer state", "pending update"):
             spans |= dict(zip(self._roles.list_names(role), self._spans, strict=False))
         for number, span in enumerate(self._spans):  # The outer optimizers follow the inner one, if the task has that.

@@ -31,12 +31,15 @@ from anabranch.sites import (
 from anabranch.strategies.runtime.task import Task, get_roles
 from anabranch.strategies.sync.carry import Chooser
 from anabranch.strategies.sync.choice import (
+    ASSUMED_BYTES_PER_SECOND,
+    NEAR_BYTES_PER_SECOND,
     Choice,
     Conditions,
     choose,
     choose_probe,
     choose_trial,
     count_round_bytes,
+    guess_link,
     list_exact,
     predict_speed_up,
     predict_work,
@@ -47,10 +50,6 @@ from anabranch.utils.formatting import format_bit_rate, format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
-_ASSUMED_BYTES_PER_SECOND = 2.5e6  # while no second site has been measured
-_NEAR_BYTES_PER_SECOND = 100e6  # assumed in its place if the round trip is that of a local network
-_NEAR_SECONDS = 0.005
-_ASSUMED_STEP_SECONDS = 1.0
 # Exact steps cannot return, so they end only when they have cost this share of the run, or these seconds.
 _REGRET_SHARE = 0.005
 _MAX_REGRET_SECONDS = 60.0
@@ -86,7 +85,7 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     if total <= 0 or step_seconds <= 0:
         return None
     if not sent:
-        return Sample(step_seconds, total, _ASSUMED_BYTES_PER_SECOND)
+        return Sample(step_seconds, total, ASSUMED_BYTES_PER_SECOND)
     one_way = sum(sorted(each.round_trip for each in arrivals)[-2:]) / 2
     vote = max(one_way, min(each.vote_seconds for each in arrivals))
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
@@ -271,14 +270,8 @@ class Tuner(Chooser):
         text = sites.choice
         if self.choice.is_exact and job and len(job.members) == 1 and membership.position.sites <= 1:
             round_trip = job.round_trip + max((each["round_trip"] for each in job.candidates.values()), default=0)
-            guess = self._review.conditions._replace(
-                sites=2,
-                step_seconds=self._review.conditions.step_seconds or _ASSUMED_STEP_SECONDS,
-                latency=round_trip,
-                bytes_per_second=_NEAR_BYTES_PER_SECOND if round_trip < _NEAR_SECONDS else _ASSUMED_BYTES_PER_SECOND,
-                steps=self._task.total_steps,
-                is_split=bool(job.splits),
-            )
+            conditions = self._review.conditions._replace(steps=self._task.total_steps, is_split=bool(job.splits))
+            guess = guess_link(conditions, round_trip)
             text = _to_text(trial) if (trial := choose_trial(guess, self._given)) else ""
         if (text := membership.processes.broadcast_text(text)) != sites.choice:
             self._adopt(text)
@@ -310,7 +303,7 @@ class Tuner(Chooser):
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
         if sample and is_exact and not sent:  # The next site may be near.
-            sample = sample._replace(bytes_per_second=_NEAR_BYTES_PER_SECOND)
+            sample = sample._replace(bytes_per_second=NEAR_BYTES_PER_SECOND)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
             self._review.add_work(work, self.choice)
         return self._review.add(sample, self.choice) if sample else None
