@@ -1,5 +1,6 @@
 """Shared test setup: one thread for bitwise reproducible results, no Hypothesis deadlines and no HTML reports."""
 
+import ctypes
 import gc
 import os
 import signal
@@ -46,11 +47,16 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 
+if sys.platform == "win32" and hasattr(ctypes.windll.ntdll, "wine_get_version"):
+    import _winapi
+
+    vars(_winapi).pop("CopyFile2", None)  # Wine 8 aborts in it, and `shutil.copy2` can do without.
+
 # These need a launcher, MPI or memory that processes share, which are tested only on Linux.
 LINUX_ONLY = [
     "utils/test_launch_info.py",
     "*/test_mpi_*.py",
-    *(f"comm/test_{name}.py" for name in ("chain", "mapped", "meta", "platform", "torch_conformance")),
+    *(f"comm/test_{name}.py" for name in ("chain", "limits", "mapped", "meta", "platform", "torch_conformance")),
 ]
 collect_ignore_glob = [] if sys.platform == "linux" else LINUX_ONLY
 

@@ -147,4 +147,4 @@ def test_rank_failure_after_ctrl_c_exits_instead_of_requesting_a_restart(
         run_local(2, [])
     signals = 1
     assert run_local(2, []) == 1
-    assert capfd.readouterr().err == "anabranch: rank 1 is lost\n"
+    assert capfd.readouterr().err.splitlines() == ["anabranch: rank 1 is lost"]

@@ -1,6 +1,7 @@
 """Tables written in chunks read back unchanged with pandas."""
 
 import sys
+from importlib.util import find_spec
 
 import numpy as np
 import pandas as pd
@@ -9,6 +10,7 @@ import pytest
 from anabranch.errors import UsageError
 from anabranch.utils.table_writer import write_table
 
+NAMES = ["t.csv", pytest.param("t.parquet", marks=pytest.mark.skipif(not find_spec("pyarrow"), reason="needs pyarrow"))]
 TABLE = pd.DataFrame(
     {
         "a, b": np.array([None, None, 'say "hi"', "two\nlines"], object),
@@ -20,7 +22,7 @@ TABLE = pd.DataFrame(
 )
 
 
-@pytest.mark.parametrize("name", ["t.csv", "t.parquet"])
+@pytest.mark.parametrize("name", NAMES)
 def test_chunks_read_back_as_one_table(name, tmp_path):
     path = tmp_path / "new" / name
     assert write_table([TABLE[:2], TABLE[2:]], path) == 4
@@ -39,7 +41,7 @@ def test_missing_value_in_a_single_column_keeps_its_row(tmp_path):
     assert pd.read_csv(tmp_path / "t.csv").x.isna().tolist() == [False, True, False]
 
 
-@pytest.mark.parametrize("name", ["t.csv", "t.parquet"])
+@pytest.mark.parametrize("name", NAMES)
 def test_failure_in_a_later_chunk_keeps_the_old_file(name, tmp_path):
     def chunks():
         yield TABLE

@@ -9,6 +9,7 @@ import torch
 from anabranch.utils.tensorfile import write_tensors
 
 
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no permission bits")
 @pytest.mark.parametrize("umask", [0o022, 0o007])
 def test_tensor_file_permissions_follow_the_umask(umask: int, tmp_path: Path) -> None:
     before = os.umask(umask)
