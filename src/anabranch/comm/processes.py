@@ -8,7 +8,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import (
@@ -26,6 +26,7 @@ from anabranch.errors import (
 from anabranch.utils.launch_info import check_process_backends, count_process_group_ranks, count_torchrun_ranks
 
 if TYPE_CHECKING:
+    from mpi4py.MPI import Comm
     from torch.distributed import ProcessGroup
 
 PROCESS_BACKENDS = ("mpi", "torch")
@@ -73,7 +74,7 @@ class BackendModule(Protocol):
         """
         ...
 
-    def session(self, user_group: "ProcessGroup | None" = None, timeout: float | None = None) -> Session:
+    def session(self, user_group: Any = None, timeout: float | None = None) -> Session:
         """Open a session of all ranks for one library call, or raise UsageError if they cannot connect. Collective."""
         ...
 
@@ -100,12 +101,13 @@ def load_backend(backend: str) -> BackendModule:
 
 @contextmanager
 def open_session(
-    backend: str, user_group: "ProcessGroup | None" = None, timeout: float | None = None
+    backend: str, user_group: "ProcessGroup | Comm | None" = None, timeout: float | None = None
 ) -> Iterator[Communicator]:
     """Yield the communicator of all ranks, and propagate an exception on any rank to all of them. Collective.
 
     The other ranks raise the same error class if it is in `_SHARED_ERRORS`, and RankFailed otherwise. `user_group`
-    limits a "torch" session to the ranks of that process group, and `timeout` limits each of its waits, in seconds.
+    limits the session to the ranks of a process group, or under "mpi" of a communicator. `timeout` limits each wait of
+    a "torch" session, in seconds.
     """
     if backend != "torch" or max(count_process_group_ranks(), count_torchrun_ranks()) > 1:
         check_process_backends()

@@ -262,6 +262,16 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return _apply_in_chunks(self._build_rbm(x.dtype), x)
 
     @with_default_modes
+    def reconstruct(self, X: Matrix) -> Array:
+        """Return the probabilities P(v = 1 | h) given each row's hidden probabilities, of shape [n, n_features].
+
+        Unlike `gibbs`, it draws nothing. Rows that are far from their reconstruction are unlike the training data.
+        """
+        x = self._validate_for_inference(X)
+        rbm = self._build_rbm(x.dtype)
+        return _apply_in_chunks(lambda v: rbm.visible_mean(rbm(v)), x)
+
+    @with_default_modes
     def gibbs(self, v: Matrix) -> Array:
         """Perform one Gibbs step from the visible states `v`, and return the new visible states as booleans.
 

@@ -40,7 +40,11 @@ def _duplicate_world(expected: int) -> MPI.Intracomm:
             "(or srun --mpi=pmix), because the launcher and the MPI library must match. "
             "To load another library instead, set MPI4PY_LIBMPI to its libmpi.so."
         )
-    comm, request = MPI.COMM_WORLD.Idup()
+    return _duplicate(MPI.COMM_WORLD)
+
+
+def _duplicate(original: MPI.Intracomm) -> MPI.Intracomm:
+    comm, request = original.Idup()
     # Each Test call advances the duplication by only one step.
     await_ranks(lambda: "" if any(request.Test() for _ in range(1000)) else "another rank")
     return comm
@@ -52,9 +56,9 @@ class MpiSession:
     With MPI fault tolerance, the session uses no failure signal, because its barriers would wait for failed ranks.
     """
 
-    def __init__(self) -> None:
-        self._control_comm = _duplicate_world(count_joinable_ranks())
-        self._alarm = None if is_ulfm_enabled() or size() == 1 else Alarm(self._control_comm)
+    def __init__(self, user_comm: MPI.Intracomm | None = None) -> None:
+        self._control_comm = _duplicate_world(count_joinable_ranks()) if user_comm is None else _duplicate(user_comm)
+        self._alarm = None if is_ulfm_enabled() or self._control_comm.Get_size() == 1 else Alarm(self._control_comm)
         self.comm = MpiCommunicator(self._control_comm.Dup(), alarm=self._alarm).detect_long_link(read_connections())
 
     def close(self) -> None:
@@ -80,9 +84,15 @@ class MpiSession:
 
 
 def session(user_group: object = None, timeout: float | None = None) -> MpiSession:
-    """Open a session of all MPI ranks. Collective."""
-    assert user_group is timeout is None, "A torch process group or a timeout needs the torch backend."
-    return MpiSession()
+    """Open a session of the ranks of the mpi4py communicator `user_group`, or of all. Collective."""
+    assert timeout is None, "A timeout needs the torch backend."
+    if user_group is None:
+        return MpiSession()
+    if not isinstance(user_group, MPI.Intracomm) or user_group == MPI.COMM_NULL:
+        raise UsageError(
+            "process_group must be an intracommunicator that contains this rank. Call spread only on its members."
+        )
+    return MpiSession(user_group)
 
 
 def speaks() -> bool:

@@ -1,8 +1,9 @@
 """The communicator of `spread`: which ranks it connects, and which allreduce it uses."""
 
+import sys
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import get_args
+from typing import TYPE_CHECKING, TypeGuard, get_args
 
 import torch
 import torch.distributed as dist
@@ -21,6 +22,9 @@ from anabranch.models.flat import trained_parameters
 from anabranch.strategies import Strategy
 from anabranch.strategies.sync.native_allreduce import explain_strategy, report_unused
 from anabranch.utils.launch_info import count_process_group_ranks
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Comm
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,11 @@ class Replicas:
             tensor.copy_(mean.view(tensor.shape))
 
 
+def is_mpi_communicator(group: object) -> "TypeGuard[Comm]":
+    """Return whether `group` is a communicator of mpi4py. This does not import that, which would start MPI."""
+    return isinstance(group, getattr(sys.modules.get("mpi4py.MPI"), "Comm", ()))
+
+
 def open_spread_session(
     backend: World, allreduce: AllreduceMode, process_group: object
 ) -> AbstractContextManager[Communicator]:
@@ -61,6 +70,8 @@ def open_spread_session(
     """
     if allreduce not in get_args(AllreduceMode):
         raise unknown_name("allreduce", allreduce, get_args(AllreduceMode))
+    if is_mpi_communicator(process_group):
+        return open_session("mpi", process_group)
     if process_group is not None:
         if not isinstance(process_group, dist.ProcessGroup):  # Ranks outside a new group get a number instead.
             raise UsageError(
@@ -106,9 +117,11 @@ def open_spread_allreduce(
     return nullcontext(comm)
 
 
-def get_torch_ranks(comm: Communicator, process_group: dist.ProcessGroup | None) -> list[int]:
-    """Return the ranks of `comm`, numbered as in torch's default process group."""
-    if process_group is not None:
+def get_torch_ranks(comm: Communicator, process_group: object) -> list[int]:
+    """Return the ranks of `comm`, numbered as in torch's default process group. Collective for a group of mpi4py."""
+    if is_mpi_communicator(process_group):
+        return process_group.allgather(dist.get_rank() if count_process_group_ranks() else comm.rank)
+    if isinstance(process_group, dist.ProcessGroup):
         return dist.get_process_group_ranks(process_group)
     return [dist.get_rank()] if comm.size == 1 and count_process_group_ranks() else list(range(comm.size))
 

@@ -122,17 +122,17 @@ class LoopStepper:
 
     def _use_settings(self, settings: Sequence[float]) -> None:
         for (group, key), value in zip(self._iter_settings(), settings, strict=True):
-            own = group.get(key)
-            if own is None or math.isnan(value) or float(own) == value:
+            scheduled = group.get(key)
+            if scheduled is None or math.isnan(value) or float(scheduled) == value:
                 continue
-            self._own_settings.append((group, key, own))
-            group[key] = own.new_full(own.shape, value) if isinstance(own, Tensor) else value
-            if self._is_counted and not (self._has_reported or math.isclose(float(own), value, rel_tol=1e-6)):
+            self._own_settings.append((group, key, scheduled))
+            group[key] = scheduled.new_full(scheduled.shape, value) if isinstance(scheduled, Tensor) else value
+            if self._is_counted and not (self._has_reported or math.isclose(float(scheduled), value, rel_tol=1e-6)):
                 self._has_reported = True
                 notice(
-                    f"At step {self.task.steps + 1:,}, this site has {key}={float(own):.4g}. All sites must take the "
-                    f"same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass "
-                    "the scheduler to spread."
+                    f"At step {self.task.steps + 1:,}, this site has {key}={float(scheduled):.4g}. All sites must "
+                    f"take the same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, "
+                    "and pass the scheduler to spread."
                 )
 
     def _restore_settings(self) -> None:

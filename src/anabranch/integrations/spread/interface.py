@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch import nn
 from torch.distributed import ProcessGroup, Store
@@ -28,7 +28,12 @@ from anabranch.integrations.spread.arguments import (
     with_optimizer_name,
     yielding_to_fields,
 )
-from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
+from anabranch.integrations.spread.connection import (
+    get_torch_ranks,
+    is_mpi_communicator,
+    open_spread_allreduce,
+    open_spread_session,
+)
 from anabranch.integrations.spread.handle import Spread as Spread
 from anabranch.integrations.spread.handle import close_abandoned, start_managing
 from anabranch.integrations.spread.state import STATE_FORMAT as STATE_FORMAT
@@ -49,6 +54,8 @@ from anabranch.utils.torch_compat import is_dtensor
 from anabranch.utils.torch_modes import with_default_modes
 
 if TYPE_CHECKING:
+    from mpi4py.MPI import Comm
+
     from anabranch.integrations.spread.plan import LoopPlan
     from anabranch.integrations.spread.shard_group import ShardGroup
 
@@ -72,7 +79,7 @@ def spread(
     examples: int | None = None,
     backend: World | None = None,
     allreduce: AllreduceMode = "auto",
-    process_group: ProcessGroup | None = None,
+    process_group: "ProcessGroup | Comm | None" = None,
     broadcast_buffers: bool = True,
     survive: bool = False,
     store: Store | str | None = None,
@@ -139,8 +146,8 @@ def spread(
         allreduce: "ordered" adds in rank order, so that the result is bitwise identical on every backend. "native"
             gives that up, and sums through your process group, or without one through MPI, Gloo or NCCL. The default,
             "auto", is "native" if each rank has its own GPU, and otherwise "ordered".
-        process_group: The torch.distributed group whose ranks train together. Only they call this function.
-            Default: the default process group, if it is initialized.
+        process_group: The torch.distributed group or mpi4py communicator whose ranks train together. Only they call
+            this function. Default: the default process group, if it is initialized.
         broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
         survive: Whether to continue without ranks that fail. It needs torch.distributed.
         store: The coordinator at which separately started sites meet: "https://HOST:PORT" for one with keys, which
@@ -200,6 +207,11 @@ def spread(
             from anabranch.sites import resolve_token  # A loop without sites loads none of that package.
 
             store, token = resolve_token(store, token, token_file)
+        torch_group = cast("ProcessGroup | None", process_group)
+        if is_mpi_communicator(process_group):
+            _check_mpi_group(module, world, has_sites=survive or store is not None)
+            world = "mpi"
+            torch_group = None
         if isinstance(strategy, DefaultStr) and (survive or store is not None):
             from anabranch.integrations.spread.elastic import choose_site_strategy
 
@@ -238,7 +250,7 @@ def spread(
                     site,
                     min_sites,
                     deadline,
-                    process_group,
+                    torch_group,
                     examples,
                     token,
                     examples_per_step,
@@ -278,7 +290,7 @@ def spread(
                     open_spread_session("torch" if survive else world, allreduce, process_group)
                 )
                 if shards:
-                    shards.check_group(process_group)
+                    shards.check_group(torch_group)
                 torch_ranks = get_torch_ranks(comm, process_group)
                 if managed:
                     managed.plan.check_same(comm)
@@ -291,7 +303,7 @@ def spread(
                     check_optimizers(optimizers, resolved_strategy, has_sites=survive)
                 if not survive:
                     comm = undo.enter_context(
-                        open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
+                        open_spread_allreduce(comm, world, allreduce, torch_group, resolved_strategy, module)
                     )
             if not joined or comm.size > 1:  # It would hash a frozen base twice, while the other sites wait.
                 broadcast_module(comm, module)
@@ -326,6 +338,18 @@ def spread(
             if managed or joined or split_batches:
                 start_managing(replica, managed, joined)
             return replica
+
+
+def _check_mpi_group(module: nn.Module, backend: World, *, has_sites: bool) -> None:
+    """Raise a `UsageError` if the loop cannot run on a communicator of mpi4py."""
+    if backend not in ("auto", "mpi"):
+        raise UsageError(f"An mpi4py communicator cannot be combined with backend='{backend}'. Remove one of them.")
+    check_module(module)
+    if has_sites or any(map(is_dtensor, module.parameters())):
+        raise UsageError(
+            "An mpi4py communicator cannot be combined with sites, survive or a sharded module. Pass a group of "
+            "torch.distributed as process_group."
+        )
 
 
 def _list_places(name: str, store: object, out: object) -> set[object]:

@@ -247,7 +247,7 @@ class StatusExchange:
             raise UsageError(
                 f"The ranks are out of sync: one rank is at step {first // 2:,}, while another is further ahead or "
                 "stepping another optimizer. Give all ranks the same number of batches, as DistributedSampler does, "
-                "and step the same optimizers in the same order."
+                "and step the same optimizers in the same order. Call synchronized() on all ranks, or on none."
             )
         if not self._loop.updating:
             self._loop.used = combined.used
