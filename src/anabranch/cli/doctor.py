@@ -29,6 +29,7 @@ from anabranch.cli.diagnostics.inspection import (
 )
 from anabranch.cli.diagnostics.selftest import run_self_test
 from anabranch.errors import UsageError
+from anabranch.sites.transport.relay.tokens import find_token_address, is_token_file
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import escape_unprintable
@@ -39,7 +40,8 @@ DESCRIPTION = """\
 The checks cover Python and its packages, the speed of torch, cores, MPI, shared memory, Slurm, datasets and disk space,
 followed by a self-test on two MPI ranks. They take a few seconds. The exit code is 1 if there is a problem.
 Under torchrun, it instead checks that training on the ranks' GPUs gives the results of DDP and FSDP2, measures the
-link between nodes, and on GPUs adds the check of --sites. With --join, it checks a coordinator and the link to it.
+link between nodes, and on GPUs adds the check of --sites. With --join or a token's file, it checks a coordinator
+and the link to it.
 """
 STYLES = {"ok": "green", "note": "yellow", "problem": "bold red"}
 
@@ -66,6 +68,8 @@ def main(arguments: Sequence[str]) -> int:
     """Run `anabranch doctor` and return the exit code, which is 1 if a check finds a problem."""
     if count_mpi_ranks() and not count_torchrun_ranks():
         raise UsageError("`anabranch doctor` starts its own ranks. Run it without mpirun or srun.")
+    if arguments and is_token_file(arguments[0]):
+        arguments = ["--token-file", *arguments]
     options = parse_options(Arguments, arguments, "anabranch doctor", DESCRIPTION)
     console = Console(highlight=False)
     if options.sites:
@@ -75,8 +79,6 @@ def main(arguments: Sequence[str]) -> int:
     if options.join is not None:
         return _check_coordinator(options, options.join, console)
     if options.token_file is not None:
-        from anabranch.sites import find_token_address
-
         if address := find_token_address(token_file=options.token_file):
             return _check_coordinator(options, address, console)
         raise UsageError("--token-file has no effect without --join. Pass both or neither.")

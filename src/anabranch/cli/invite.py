@@ -64,6 +64,10 @@ def _check_address(text: str) -> str:
         raise UsageError(f"No site can connect to {host}. Pass the name or IP address of this machine as --address.")
     if not (is_relay_address(text) or text.rstrip("/").rpartition(":")[2].isdecimal()):
         raise UsageError(f"--address {text} has no port. Add the coordinator's, as in {text}:29400.")
+    if text.removeprefix("https://").startswith("HOST:"):
+        notice(
+            "HOST is a placeholder. Invite again with the name or IP address at which the site reaches this machine."
+        )
     return address
 
 

@@ -22,7 +22,7 @@ from anabranch.sites.monitoring.monitor import (
     list_options,
     tabulate_sites,
 )
-from anabranch.sites.transport.relay.tokens import Relay, find_relay, find_token_address
+from anabranch.sites.transport.relay.tokens import Relay, find_relay, find_token_address, is_token_file
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_lines
@@ -42,7 +42,8 @@ class Arguments:
     """Options of `anabranch status`."""
 
     address: Annotated[str | None, tyro.conf.Positional, tyro.conf.arg(metavar="ADDRESS")] = None
-    """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys. Default: the token's."""
+    """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys. Default: the token's.
+    A token's file may stand in its place."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """File with a token from `anabranch invite`, for an https:// address. Default: the variable ANABRANCH_TOKEN."""
     json: bool = False
@@ -52,6 +53,8 @@ class Arguments:
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch status` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch status", DESCRIPTION)
+    if options.address and options.token_file is None and is_token_file(options.address):
+        options = dataclasses.replace(options, address=None, token_file=options.address)
     address = options.address or find_token_address(token_file=options.token_file)
     if address is None:
         raise UsageError("`anabranch status` needs ADDRESS, or a token that has one. Run `anabranch status -h`.")

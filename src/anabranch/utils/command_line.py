@@ -31,6 +31,7 @@ _NO_SETTINGS: Any = tyro.conf.arg()
 _SYNONYMS = {
     **dict.fromkeys(("--nproc", "--nprocs", "--nproc-per-node", "--np", "-np", "-n", "--world-size"), "--workers"),
     **dict.fromkeys(("--port", "--host", "--bind", "--address"), "--listen"),
+    "--token": "--token-file",
 }
 """Our flags for those of other tools that are spelled too differently to be found as typos."""
 _ADDRESSES = ("join", "address", "coordinator", "listen")
@@ -42,6 +43,7 @@ _MAY_HOLD_URL = frozenset((*_ADDRESSES, *_BACKUPS, *_COLUMNS_AND_CLASSES, "class
 _VALUE_HINTS = (
     ("world", "nccl", " For NCCL, use --device cuda with mpi or torch."),
     ("workers", r"\d+(,\d+)+", " To try several numbers of workers, use `anabranch simulate`."),
+    ("steps", r"\d+", " For the length of training, use --max-steps. --steps is an old name of --defaults."),
     ("device", r"gpu|cuda:\d+", " For a GPU, use cuda. CUDA_VISIBLE_DEVICES selects among several."),
 )
 

@@ -20,6 +20,7 @@ from anabranch.errors import Interrupted, RunLost, UsageError
 from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import REPORT, TERMINAL, check_process_backends, is_user_terminal
+from anabranch.utils.output import print_error
 from anabranch.utils.platforms import SIGKILL, SIGUSR1, STOP_SIGNALS, is_root, list_child_commands, signal_group
 
 _RUN_DIRECTORY_SUFFIX = (
@@ -68,7 +69,7 @@ class ExitReport:
             except OSError:
                 pass
         if self.message:
-            print(self.message, file=sys.stderr, flush=True)
+            print_error(self.message)
 
 
 def report_run_directory(path: Path) -> None:
@@ -380,7 +381,7 @@ def _handle_exit(
         raise RunLost(report.lost, report.message.removeprefix("anabranch: "), folder)
     if report:
         if report.message:
-            print(report.message, file=sys.stderr)
+            print_error(report.message)
         return report.code
     if result.code and result.signals:
         raise Interrupted(signal.SIGINT, abort_message)

@@ -141,6 +141,15 @@ def get_terminal_width() -> int:
     return shutil.get_terminal_size((COLUMNS, 24)).columns
 
 
+def print_error(message: str) -> None:
+    """Print `message` to stderr. A terminal gets whole words, and a final command on its own line to be copied."""
+    prose, separator, command = message.partition(": anabranch ")
+    if sys.stderr is not None and sys.stderr.isatty() and "\n" not in message:
+        lines = wrap_for_stream(prose + separator[:1], sys.stderr)
+        message = "\n".join([*lines, f"  anabranch {command}"] if separator else lines)
+    print(message, file=sys.stderr, flush=True)
+
+
 def wrap_for_stream(text: str, stream: TextIO | None) -> list[str]:
     """Wrap `text` at spaces if `stream` is a terminal. In a file or pipe it stays one line, which is easy to search."""
     is_terminal = stream is not None and stream.isatty()

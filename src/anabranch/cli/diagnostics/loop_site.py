@@ -26,7 +26,7 @@ _LOADING_SECONDS = 0.05  # so that a few steps are long enough to be timed
 class LoopReport(NamedTuple):
     """The `checksums` of a site's weights, its final loss over the first, and the `examples` that it has trained on.
 
-    The site has told the others that a step takes `reported_seconds`. By its own clock, one took `seconds`.
+    The site has reported that a step takes `reported_seconds`. By its own clock, one took `seconds`.
     """
 
     checksums: list[int]

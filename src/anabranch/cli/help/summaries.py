@@ -4,10 +4,9 @@ A summary has at most 24 lines of 80 columns. `--help` repeats its usage line an
 """
 
 OVERVIEW = """\
-Plan, compare and run distributed training of PyTorch models.
-  anabranch plan          predict time and memory of a large model on a cluster
-  anabranch compare       find the best strategy for your model and cluster
-  anabranch train         train a model in one process or on several workers
+Train one PyTorch model on machines in several places, and end sooner.
+  anabranch plan          predict whether more machines help, and give commands
+  anabranch train         train a model alone, on several workers, or as a site
   anabranch coordinator   host a job whose sites start separately, and watch it
   anabranch invite        make the token with which a site joins that job
   anabranch join          train as a further site, with only a token and data
@@ -19,13 +18,14 @@ Plan, compare and run distributed training of PyTorch models.
   anabranch export        export a model for PyTorch, transformers or ONNX
   anabranch runs          list runs; --clean deletes unneeded checkpoints
   anabranch report        write an HTML report for one or more runs
+  anabranch compare       find the best strategy for your model and cluster
   anabranch simulate      measure scaling on 1, 2, 4, … simulated workers
   anabranch split         estimate the speed-up from model parallelism
   anabranch reproduce     reproduce a paper's tables and figures
   anabranch calibrate     measure this machine and write a cluster file
   anabranch doctor        check the installation and suggest fixes
 Examples:
-  anabranch plan --model 1B --tokens 20B --cluster h100 --gpus 64
+  anabranch plan --model 125M --tokens 2B --sites 1xrtx4090,1xrtx4080
 
 More: anabranch COMMAND -h, anabranch COMMAND --help, anabranch --version
 """
@@ -45,7 +45,7 @@ The coordinator stores no weights, and can be restarted at any time.
 Examples:
   anabranch coordinator --keys keys
   anabranch invite east --keys keys --address hub.example.org:29400 > east.token
-  anabranch train book.txt --model gpt --every 50 --token-file east.token
+  anabranch train book.txt --model gpt --token-file east.token
   anabranch coordinator --listen 10.0.0.1:29400    in a private network
 
 All options: anabranch coordinator --help
@@ -98,7 +98,7 @@ Examples:
 All options: anabranch revoke --help
 """,
     "status": """\
-usage: anabranch status [ADDRESS] [--token-file FILE] [--json]
+usage: anabranch status [TOKEN_FILE | ADDRESS] [--token-file FILE] [--json]
 Show the sites of a job, its loss by round, and why sites were dropped.
 
   ADDRESS            https://HOST:PORT or HOST:PORT; default: the token's
@@ -106,6 +106,7 @@ Show the sites of a job, its loss by round, and why sites were dropped.
   --json             print JSON
 
 Examples:
+  anabranch status east.token
   anabranch status https://hub.example.org:29400 --token-file monitor.token
   anabranch status 10.0.0.1:29400
 
@@ -126,13 +127,12 @@ Train a model and evaluate it.
   --device NAME    cpu or cuda
   --out DIR        run directory, for `anabranch predict` and other commands
   --resume DIR     resume a run that was stopped or killed
-  --join ADDRESS   train as one site of a job, with its coordinator there
+  --token-file F   train as a site of a job; see also --join, --split-batches
 
 Examples:
   anabranch train houses.csv --target price --out runs/houses
   anabranch train mnist --model cnn --workers 8 --strategy allreduce
-  anabranch train book.txt --model gpt --strategy diloco --every 50 \\
-      --workers 2 --backend torch
+  anabranch train book.txt --model gpt --token-file me.token --start-sites 2
   mpirun -n 4 anabranch train mnist --model mlp
 
 More: anabranch train --help, or --help TOPIC, such as diloco, sites or all
@@ -366,7 +366,7 @@ Examples:
 More: anabranch calibrate --help
 """,
     "doctor": """\
-usage: anabranch doctor [OPTIONS]
+usage: anabranch doctor [TOKEN_FILE] [OPTIONS]
 Check the installation and suggest a fix for each problem.
 
   --json FILE.json  also write all details to this file
@@ -377,6 +377,7 @@ Examples:
   anabranch doctor
   anabranch doctor --json doctor.json   for a bug report
   anabranch doctor --no-self-test       on a login node
+  anabranch doctor east.token           the way to its coordinator
   anabranch doctor --join https://hub.example.org:29400 --token-file east.token
 
 More: anabranch doctor --help

@@ -122,7 +122,7 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
 
 
 def _weigh_gradients(arrivals: Sequence[Arrival], examples: Sequence[float], earlier_norm: float) -> list[float]:
-    """Return each site's `examples` as its weight, which it thus knows before it hears from the others.
+    """Return each site's `examples` as its weight, which it thus knows before the others arrive.
 
     A spike belongs to the recipe's step, so only a gradient that is out of all proportion is left out.
     """

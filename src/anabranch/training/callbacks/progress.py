@@ -15,7 +15,7 @@ from anabranch.strategies import Throughput
 from anabranch.strategies.runtime.shard import StepMap
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, TokenRates
 from anabranch.types import Step
-from anabranch.utils.formatting import COLUMNS, format_count, format_throughput
+from anabranch.utils.formatting import COLUMNS, format_count, format_long_duration, format_throughput
 from anabranch.utils.launch_info import TERMINAL, count_mpi_ranks, is_user_terminal
 from anabranch.utils.output import print_plain, safe_stdout
 from anabranch.utils.status import logger
@@ -74,7 +74,7 @@ def log_progress(
     for item in items:
         if 0 < done < total and (now := time.monotonic()) >= due:
             left = (now - began) / done * (total - done)
-            logger.info(f"{description}: {done:,} of {total:,}, {left:.0f} s left")
+            logger.info(f"{description}: {done:,} of {total:,}, {_format_time_left(left)}")
             due = now + PLAIN_SECONDS
         done += size(item)
         yield item
@@ -197,6 +197,10 @@ def _count_completed_steps(task: TaskInfo) -> int:
     return min(steps, task.max_steps or sys.maxsize)
 
 
+def _format_time_left(seconds: float) -> str:
+    return f"{seconds:.0f} s left" if seconds < 600 else f"{format_long_duration(seconds)} left"
+
+
 def _count_all_steps(task: TaskInfo) -> int:
     return task.max_steps or StepMap(task.steps_per_epoch, task.step_offset).count_steps(task.max_epochs)
 
@@ -257,7 +261,7 @@ class PlainDisplay(Display):
         done, limit = step.index + 1, _count_all_steps(self._task)
         left = (now - self._began) / max(1, done - self._first_step) * (limit - done)
         status = f"{task}: step {done:,}/{limit:,}, loss {step.loss:.4g}"
-        lines = [f"{status}, {speed}, {left:.0f} s left" for speed in self._format_speeds(rate)]
+        lines = [f"{status}, {speed}, {_format_time_left(left)}" for speed in self._format_speeds(rate)]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), status))
 
     def on_epoch(self, epoch: Epoch) -> None:
@@ -277,7 +281,7 @@ class PlainDisplay(Display):
             )
         )
         left = (now - self._began) / max(1, position - start) * (limit - position)
-        ending = "done" if epoch.last else f"{left:.0f} s left"
+        ending = "done" if epoch.last else _format_time_left(left)
         # Among the losses of single steps, an unmarked mean would look like a spike.
         quantity = f"mean {epoch.quantity}" if self._has_step_lines else epoch.quantity
         status = f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {quantity} {epoch.error:.4g}"

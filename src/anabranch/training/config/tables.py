@@ -50,7 +50,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         },
     },
 }
-
+_PAPERS_WITHOUT_PRESET = ("ma2014", "alowaisheq2015", "dean2012", "chilimbi2014", "coates2013", "dziwulski2016")
 
 RELEASE_0_1_DEFAULTS = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
 """The defaults of release 0.1.0, which apply to options that are missing from a stored `config.toml`."""
@@ -68,6 +68,8 @@ class ReplacedOptimizer(str):
 def load_preset(name: str) -> Config:
     """Return the config of the preset `name`."""
     if name.lower() not in PRESETS:
+        if page := next((each for each in _PAPERS_WITHOUT_PRESET if name.lower() in (each, each[:-4])), None):
+            raise UsageError(f"There is no preset {name}. docs/papers/{page}.md has the command for that system.")
         raise unknown_name("preset", name, PRESETS)
     return apply_tables(Config(), PRESETS[name.lower()], f"preset {name}")
 

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from os.path import exists, expanduser
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +49,7 @@ from anabranch.training.joining.splitting import (
     leave_open,
     list_batch_options,
 )
-from anabranch.training.resume import describe_fresh_start
+from anabranch.training.resume import describe_fresh_start, is_data_path
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.notices import notice, skip_repeated_notices
@@ -56,6 +57,7 @@ from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_replicas"
 _UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES)
+_NEUTRAL = (("accumulate", 1), ("momentum", 0), ("early_momentum", 0), (_MIN_SITES, 1), ("push", "gradients"))
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -140,6 +142,8 @@ class Joiner:
         if config.run.backup is not None and not self.waits_for_job and has_backups(config.run.backup):
             log_wrapped(f"Only other sites have a backup at {config.run.backup}, so this one waits for their job.")
             self.waits_for_job = True
+        if self.waits_for_job:
+            _check_files(config, self.given)
         lobby = self._open_lobby(config)
         job = lobby.wait_for_turn() if self.waits_for_job else lobby.look()
         if job:
@@ -212,8 +216,7 @@ class Joiner:
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
-        if news.get("accumulate") == 1:
-            del news["accumulate"]
+        news = {name: x for name, x in news.items() if (name, x) not in _NEUTRAL}
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):
@@ -299,6 +302,14 @@ class Joiner:
         if definition is None or definition.min_sites == (config[_MIN_SITES] or 1):
             return {}
         return {_MIN_SITES: read_job_options(definition)[_MIN_SITES]}
+
+
+def _check_files(config: Config, given: Collection[str]) -> None:
+    """Raise a `UsageError` for a missing file, which would otherwise be found only after the wait for the job."""
+    for name in ("data", "test_data"):
+        path = config[name]
+        if name in given and path and is_data_path(path) and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
+            raise UsageError(f"{flag(name)} {path} does not exist. Check the name, or copy the data to this machine.")
 
 
 def _check_backup(config: Config, position: Position) -> None:

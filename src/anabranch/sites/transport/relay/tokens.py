@@ -156,6 +156,11 @@ def using_token(token: str) -> Iterator[None]:
         _given.reset(earlier)
 
 
+def is_token_file(word: str) -> bool:
+    """Return whether the argument `word` of a command is meant as a token's file, and not as an address."""
+    return word.endswith(".token") or os.path.isfile(word)  # noqa: PTH113 - it never raises
+
+
 def find_token_address(*, token_file: str | None = None, token: str | None = None) -> str | None:
     """Return the coordinator's address in the token that `read_token` finds, or None if it has none."""
     if token is not None and _ADDRESSED_PREFIX not in str(token):
