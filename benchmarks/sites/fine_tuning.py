@@ -9,6 +9,7 @@ CIFAR-10, from the folder ANABRANCH_DATA. A site's script differs only in Anabra
 One site first halves or doubles its rate for as long as the validation loss falls, with a seed of its own. Each site
 has one core, and they connect through the relay. The slow site sleeps for as long as its forward and backward passes
 have taken. A time runs from the first step to the final weights, and ratios are medians over the seeds.
+The README's chart is FOLDER/lora.png.
 """
 
 import argparse
@@ -31,6 +32,7 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import anabranch
 from anabranch.integrations.transformers import SpreadCallback
+from anabranch.utils.plotting import BLUE, REFERENCE_COLOR, styled_figure
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.hosted_runs import Link
@@ -46,6 +48,7 @@ SLOWNESS = {"one site": (1,), "two sites": (1, 1), "two sites, one of half the s
 TEXT_BATCH, LENGTH, TEST_WINDOWS = 16, 32, 128
 IMAGE_BATCH, PIXELS, TEST_IMAGES = 64, 56, 1000
 _TUNING_SEED = 100
+_WINDOW = 8
 
 
 class Run(NamedTuple):
@@ -56,19 +59,30 @@ class Run(NamedTuple):
     seed: int = _TUNING_SEED
     sites: str = "one site"
 
+    @property
+    def title(self) -> str:
+        return f"{self.task}, rate {self.rate}, seed {self.seed}, {self.sites}"
+
 
 class Clock(transformers.TrainerCallback):
-    """The start of each step, whose passes it prolongs by the factor `slowness`."""
+    """The start and the loss of each step, and the seconds of its passes, which `slowness` prolongs."""
 
     def __init__(self, slowness: float) -> None:
         self._slowness = slowness
         self.starts = list[float]()
+        self.passes = list[float]()
+        self.losses = list[float]()
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self.starts.append(time.monotonic())
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         time.sleep((self._slowness - 1) * (time.monotonic() - self.starts[-1]))
+        self.passes.append(time.monotonic() - self.starts[-1])
+
+    def note_loss(self, module: torch.nn.Module, _: Any, output: Any) -> None:
+        if module.training and len(self.losses) < len(self.starts):
+            self.losses.append(output.loss.item())
 
 
 def load_windows(run: Run) -> list[Any]:
@@ -103,6 +117,7 @@ def train_lora(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any
         use_cpu=True,
         seed=run.seed,
     )
+    model.register_forward_hook(clock.note_loss)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[clock])
     if site:
         trainer.add_callback(SpreadCallback(split_batches=True, **site))
@@ -157,6 +172,7 @@ def train_site(run: Run, number: int, data: list[Any], hosts: Hosts) -> None:
         *(f"{b - a:.2f}" for a, b in pairwise([*clock.starts, result["end"]])),
     )
     result |= {"start": clock.starts[0], "start-up": clock.starts[0] - launched}
+    Path(f"steps-{number}.json").write_text(json.dumps(vars(clock)), encoding="utf-8")
     Path(f"{number}.json").write_text(json.dumps(result), encoding="utf-8")
 
 
@@ -172,10 +188,30 @@ def measure(run: Run, data: list[Any], link: Link, log: Path) -> dict[str, float
             wait_until(lambda process=process: time.sleep(0.3) or hosts.poll(process) is not None, 3600)
         log.write_bytes((hosts.folder / "sites.log").read_bytes())
         results = [json.loads(path.read_text(encoding="utf-8")) for path in hosts.folder.glob("?.json")]
+        steps = [json.loads(path.read_text(encoding="utf-8")) for path in sorted(hosts.folder.glob("steps-?.json"))]
+        log.with_suffix(".json").write_text(json.dumps(steps), encoding="utf-8")
     if len(results) < sites or len({each["loss"] for each in results}) > 1:
         raise SystemExit(f"The sites of {run} have failed or differ. See {log}.")
     seconds = max(each.pop("end") for each in results) - min(each.pop("start") for each in results)
     return {name: round(value, 4) for name, value in (results[0] | {"seconds": seconds}).items()}
+
+
+def draw(results: dict[Run, dict[str, float]], folder: Path) -> None:
+    """Draw the training loss of these runs against time, from the files beside their logs in `folder`."""
+    with styled_figure(6.4, 2.6) as figure:
+        axes = figure.subplots()
+        for (run, result), color in zip(results.items(), (REFERENCE_COLOR, BLUE), strict=True):
+            sites = json.loads((folder / f"{run.title}.json").read_text(encoding="utf-8"))
+            first, *later = sites[0]["starts"]
+            ends = [*(start - first for start in later), result["seconds"]]
+            losses = [statistics.fmean(step) for step in zip(*(site["losses"] for site in sites), strict=True)]
+            smooth = [statistics.fmean(losses[max(0, end - _WINDOW) : end]) for end in range(1, len(losses) + 1)]
+            axes.plot(ends, smooth, color=color, linewidth=2, marker="o", markevery=[-1])
+            label = f"{run.sites}\n{result['seconds']:.0f} s"
+            axes.annotate(label, (ends[-1], smooth[-1]), (7, 0), textcoords="offset points", color=color, va="center")
+        axes.margins(0.1)
+        axes.set(xlabel="seconds from the first step", ylabel=f"training loss, mean of {_WINDOW} steps", xlim=0)
+        figure.savefig(folder / "lora.png", dpi=120)
 
 
 def measure_task(task: str, options: argparse.Namespace) -> list[str]:
@@ -186,9 +222,8 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
     results = Results(options.out / "fine_tuning.jsonl")
 
     def get(run: Run) -> dict[str, float]:
-        title = f"{task}, rate {run.rate}, seed {run.seed}, {run.sites}"
         key = str(run) if run.sites == "one site" else f"{run} at {link}"
-        return results.get(key, title, partial(measure, run, data, link, options.out / f"{title}.log"))
+        return results.get(key, run.title, partial(measure, run, data, link, options.out / f"{run.title}.log"))
 
     for factor in () if options.rate else (2, 0.5):
         while get(recipe)["loss"] > get(neighbor := recipe._replace(rate=recipe.rate * factor))["loss"]:
@@ -196,6 +231,10 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
     kinds = list(SLOWNESS)[: None if task == "lora" and not options.only_equal else 2]
     # The runs of a seed follow each other, because the machine's speed drifts.
     seeds = [{x: get(recipe._replace(seed=seed, sites=x)) for x in kinds} for seed in range(options.seeds)]
+    if task == "lora" and seeds:
+        ranked = sorted(seeds, key=lambda runs: runs["one site"]["seconds"] / runs["two sites"]["seconds"])
+        middle = ranked[len(ranked) // 2]
+        draw({recipe._replace(seed=seeds.index(middle), sites=x): middle[x] for x in kinds[:2]}, options.out)
     rows = []
     for kind in kinds if seeds else ():
         median = {name: statistics.median(runs[kind][name] for runs in seeds) for name in seeds[0][kind]}

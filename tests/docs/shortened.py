@@ -53,7 +53,7 @@ RULES = (
         (("--model", "mlp:784-64-64-10"), ("--batch-size", "1000")),
         "narrower layers and fewer steps exercise the same partitioning",
         only="--model-parallel",
-        unless=("book.txt", "--resume"),
+        unless=("book.txt", "--resume", "digits"),
     ),
     Rule("simulate", ONE_EPOCH, "one epoch covers every step from loading to the table"),
     Rule("simulate", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),

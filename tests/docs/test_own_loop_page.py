@@ -2,16 +2,22 @@
 
 import math
 import re
+import subprocess
+import sys
 import textwrap
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 from markdown_pages import texts
 from running import Ran
+from site_threads import RelayCoordinator
+from time_limits import scale_timeout
 
 PAGE = "docs/own-loop.md"
-BEFORE, AFTER, _, CHECKPOINTS, _ = texts(PAGE, "python")
+BEFORE, AFTER, TWO_SITES, CHECKPOINTS, _ = texts(PAGE, "python")
 
 
 def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None:
@@ -20,6 +26,22 @@ def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None
     x, y = names["data"].tensors
     assert (model(x).argmax(1) == y).float().mean() > 0.9
     assert not model.weight.equal(names["model"].weight)  # that is the model of the run without a launcher
+
+
+def test_two_sites_save_the_same_trained_average(tmp_path):
+    relay = RelayCoordinator(tmp_path)
+    with ExitStack() as stack:
+        stack.callback(relay.stop)
+        sites = []
+        for name in ("east", "west"):
+            (tmp_path / name).mkdir()
+            (tmp_path / name / "me.token").write_text(replace(relay.keys.invite(name), address=relay.address).reveal())
+            sites.append(stack.enter_context(subprocess.Popen([sys.executable, "-c", TWO_SITES], cwd=tmp_path / name)))
+            stack.callback(sites[-1].kill)
+        assert [site.wait(scale_timeout(90)) for site in sites] == [0, 0]
+    east, west = (torch.load(tmp_path / name / "model.pt")["weight"] for name in ("east", "west"))
+    assert east.equal(west)
+    assert (east - 1).abs().max() < 0.2
 
 
 def test_sharded_loop_learns_one_model_on_two_sites_of_two_ranks(ran: Ran) -> None:

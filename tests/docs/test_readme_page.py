@@ -25,7 +25,7 @@ pytestmark = pytest.mark.core
 def test_readme_is_short_and_begins_with_the_chart_the_install_and_test_commands() -> None:
     lines = read(PAGE).splitlines()
     assert len(lines) < 150
-    assert "docs/site/time_to_loss.png" in lines[5]
+    assert "docs/site/lora.png" in lines[5]
     commands = blocks(PAGE)[0]
     assert lines.index("```sh") < 15
     assert "docs/index.md" in lines[3]
@@ -47,10 +47,10 @@ def test_changed_loop_keeps_its_epochs_at_two_unequal_sites(tmp_path) -> None:
         names["optimizer"] = torch.optim.SGD(model.parameters(), lr=0.05)
         names["scheduler"] = torch.optim.lr_scheduler.StepLR(names["optimizer"], 1, 0.9)
         names["loader"] = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=32, shuffle=True)
-        names["token"] = replace(relay.keys.invite(name), address=relay.address).reveal()
+        (tmp_path / name).write_text(replace(relay.keys.invite(name), address=relay.address).reveal())
         epochs = []
         model.register_forward_hook(lambda *_: epochs.append(names["scheduler"].last_epoch))
-        exec(code, names)
+        exec(code.replace('"east.token"', repr(str(tmp_path / name))), names)
         assert epochs == sorted(list(range(10)) * 12)
         return model.weight
 
