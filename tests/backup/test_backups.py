@@ -116,6 +116,7 @@ def test_manifest_cannot_name_a_path_outside_the_run(name):
     assert json.loads(manifest.encode())["format"] == 2
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="a symbolic link needs privileges there")
 @pytest.mark.parametrize("ends", [True, False])
 def test_outage_is_a_notice_unless_it_lasts_until_the_end(ends, recwarn, monkeypatch):
     monkeypatch.setattr(backups, "_LOOK_SECONDS", 0.01)
@@ -339,6 +340,7 @@ def test_sites_of_two_jobs_neither_share_an_address_nor_are_compared():
 
 
 def test_repository_is_refused(monkeypatch):
+    pytest.importorskip("huggingface_hub")
     monkeypatch.setattr(Bucket, "_connect", lambda _: (LocalFileSystem(auto_mkdir=True), "bucket"))  # not the hub
     check_address(None, "run", "hf://buckets/user/job")
     with pytest.raises(UsageError, match="is a repository"):

@@ -133,6 +133,7 @@ def test_mpirun_diagnostics_are_separated_from_rank_output(tmp_path: Path, capfd
     assert capfd.readouterr().err == "of a rank\n"
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="a site has one process there")
 def test_rank_failure_after_ctrl_c_exits_instead_of_requesting_a_restart(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -147,4 +148,4 @@ def test_rank_failure_after_ctrl_c_exits_instead_of_requesting_a_restart(
         run_local(2, [])
     signals = 1
     assert run_local(2, []) == 1
-    assert capfd.readouterr().err.splitlines() == ["anabranch: rank 1 is lost"]
+    assert capfd.readouterr().err == "anabranch: rank 1 is lost\n"

@@ -11,7 +11,7 @@ from anabranch.utils.output import safe_stdout
 
 def patch_latin1_stdout(monkeypatch: pytest.MonkeyPatch) -> TextIOWrapper:
     """Replace standard output with a Latin-1 stream, as under LANG=de_DE."""
-    stream = TextIOWrapper(BytesIO(), "latin-1", write_through=True)
+    stream = TextIOWrapper(BytesIO(), "latin-1", newline="\n", write_through=True)
     monkeypatch.setattr(sys, "stdout", stream)
     return stream
 
