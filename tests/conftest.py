@@ -25,7 +25,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ
 import selection
 import shortcuts
 import torch
-from hypothesis import settings
+from hypothesis import Phase, find, settings, strategies
 from time_limits import scale_timeout
 
 if TYPE_CHECKING:
@@ -51,6 +51,12 @@ if sys.platform == "win32" and hasattr(ctypes.windll.ntdll, "wine_get_version"):
     import _winapi
 
     vars(_winapi).pop("CopyFile2", None)  # Wine 8 aborts in it, and `shutil.copy2` can do without.
+
+    def pytest_runtest_setup(item: pytest.Item) -> None:
+        """Let Hypothesis read the constants of all packages, which it takes for ours here, before it times a test."""
+        if item.get_closest_marker("hypothesis"):
+            find(strategies.lists(strategies.integers(), min_size=200), any, settings=settings(phases=[Phase.generate]))
+
 
 # These need a launcher, MPI or memory that processes share, which are tested only on Linux.
 LINUX_ONLY = [

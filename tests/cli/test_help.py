@@ -48,9 +48,9 @@ def test_short_help_fits_one_screen_with_examples_and_a_way_to_more(command, sho
     assert "--help" in lines[-1]
 
 
-def test_overview_lists_every_command_and_begins_with_plan_compare_train():
+def test_overview_lists_every_command_and_begins_with_those_for_sites():
     listed = re.findall(r"^  anabranch (\w+)   ", OVERVIEW, re.MULTILINE)
-    assert listed[:3] == ["plan", "compare", "train"]
+    assert listed[:3] == ["plan", "train", "coordinator"]
     assert sorted(listed) == sorted(COMMANDS)
 
 

@@ -13,7 +13,14 @@ from anabranch.planning import TransformerSizes
 from anabranch.planning.loss import compute_critical_batch, compute_token_factor, predict_batch_factors
 from anabranch.planning.measured_steps import read_measured_steps
 from anabranch.planning.verdict import list_verdict
-from anabranch.strategies.sync.choice import Conditions, choose, predict_serving, predict_step_seconds
+from anabranch.strategies.sync.choice import (
+    Choice,
+    Conditions,
+    choose,
+    predict_serving,
+    predict_step_seconds,
+    predict_trial_wait,
+)
 from anabranch.training.config.model import ModelDescription
 from anabranch.utils.accelerators import get_accelerator
 
@@ -42,7 +49,8 @@ def test_row_of_auto_has_the_choice_and_the_step_of_the_rule():
     choice, row = choose(conditions), plan["auto"]
     assert choice.flags.startswith(row.strategy)
     assert " --strategy auto --split-batches " in row.commands[1]
-    assert row.step_seconds == pytest.approx(predict_step_seconds(conditions, choice), rel=0.01)
+    trial = predict_trial_wait(conditions, Choice(0, 1, 0, "int8")) / plan.steps
+    assert row.step_seconds == pytest.approx(predict_step_seconds(conditions, choice) + trial, rel=0.01)
     factor = compute_token_factor(plan.parameters, plan.tokens, row.loss_penalty)
     assert row.equal_loss_seconds == pytest.approx(factor * row.total_seconds)
     assert "no published ones" in " ".join(plan.notes)

@@ -152,7 +152,7 @@ def draw_job(seed):
     return parameters, [count for count, _ in listed], options
 
 
-def check_commands(row, sizes, batch):
+def check_commands(row, sizes, plan):
     sizes, examples = ([sum(sizes)] if len(row.commands) == 1 else sizes), 0
     for command, size in zip(row.commands[-len(sizes) :], sizes, strict=True):
         words = shlex.split(command)
@@ -160,9 +160,13 @@ def check_commands(row, sizes, batch):
         assert int(values.get("--nnodes", 1)) * int(values.get("--nproc-per-node", 1)) == size
         workers = int(values.get("--workers", 1))
         assert workers * int(values.get("--model-parallel", 1)) == size
-        examples += workers * int(values["--batch-size"]) * int(values["--accumulate"])
+        if "--wait-for-job" not in words:  # Such a site takes a share of the first one's batch.
+            examples += workers * int(values["--batch-size"]) * int(values["--accumulate"])
         train.as_config(train.parse(words[words.index("train") + 1 :], "train", "", train.TrainArguments))
-    assert examples == batch
+    if examples != plan.global_batch:
+        assert row.shares
+        assert f"with a batch of {examples:,}, because" in " ".join(plan.notes)
+    assert 0 <= examples * int(values["--max-steps"]) - plan.global_batch * plan.steps < examples
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -181,7 +185,7 @@ def test_advice_for_a_random_job_is_sound(seed):
         assert best.commands or any("no commands" in warning for warning in plan.warnings)
         for row in plan.rows:
             if row.commands:
-                check_commands(row, sizes, plan.global_batch)
+                check_commands(row, sizes, plan)
     slow, fast = (rank_row(find_best(plan)) for plan in plans)
     assert (*fast[:-1], fast[-1] / 1.021) <= slow  # Two ties of 1% may add up.
     for name in ("allreduce", "diloco", "streaming-diloco"):

@@ -69,7 +69,7 @@ def test_step_of_a_site_and_time_of_the_largest_are_those_of_its_own_plan():
     alone = [anabranch.plan("7B", "h100", gpus=64, global_batch=64 * count, **options) for count in range(20, 25)]
     fastest = min(each.rows[0].total_seconds / each.tokens for each in alone)
     assert plan.alone_seconds / plan.tokens == pytest.approx(fastest)
-    assert "Site 0 alone would take" in list_verdict(plan)[-3]  # Its gain follows.
+    assert "Site 0 alone would take" in list_verdict(plan)[2]
 
 
 def test_list_of_equal_sites_is_planned_like_their_number():

@@ -143,7 +143,7 @@ class Joiner:
             log_wrapped(f"Only other sites have a backup at {config.run.backup}, so this one waits for their job.")
             self.waits_for_job = True
         if self.waits_for_job:
-            _check_files(config, self.given)
+            _check_files(config)
         lobby = self._open_lobby(config)
         job = lobby.wait_for_turn() if self.waits_for_job else lobby.look()
         if job:
@@ -304,11 +304,11 @@ class Joiner:
         return {_MIN_SITES: read_job_options(definition)[_MIN_SITES]}
 
 
-def _check_files(config: Config, given: Collection[str]) -> None:
+def _check_files(config: Config) -> None:
     """Raise a `UsageError` for a missing file, which would otherwise be found only after the wait for the job."""
     for name in ("data", "test_data"):
         path = config[name]
-        if name in given and path and is_data_path(path) and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
+        if path and is_data_path(path) and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
             raise UsageError(f"{flag(name)} {path} does not exist. Check the name, or copy the data to this machine.")
 
 
