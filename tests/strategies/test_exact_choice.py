@@ -29,6 +29,11 @@ def test_exact_steps_are_chosen_if_they_are_cheap_or_needed(changes, given, expe
     assert choose(HOUSE._replace(**changes), given).flags.startswith(expected)
 
 
+def test_eight_sites_leave_a_slow_link_for_the_local_steps_that_they_then_keep():
+    slow = Conditions(68_000, 8, 0.29, 0.3, 9e4, 240, "muon", is_split=True)
+    assert choose(slow._replace(may_be_exact=True)) == choose(slow)
+
+
 def test_large_model_does_not_measure_a_distant_link_with_exact_steps():
     assert choose_trial(HOUSE, {}).compress == "none"
     assert choose_trial(HOUSE._replace(**DISTANT), {}).compress == "fp4"

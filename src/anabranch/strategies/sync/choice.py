@@ -75,7 +75,7 @@ _SPLIT_LEAST_WASTE = 0.02
 _SPLIT_WASTE_PER_STEP = 0.01  # of the period, for two sites
 _SPLIT_CHEAP_STEPS = 8  # Over the number of sites, this many steps of a period waste only half as much.
 _SPLIT_SIGN_WASTE = {"muon": 0.03}  # of one bit per value, beside the longer period that its residual amounts to
-# Whole runs on four and eight sites have wasted about this many times the fit. That matters against exact steps.
+# Whole runs on four and eight sites have wasted about this many times the fit of the shortest period.
 _WHOLE_RUN_WASTE = 3
 _ASSUMED_STEPS = 1000  # of a loop whose length is unknown
 _LONG_RUN_STEPS = 10_000  # Nothing is known to improve beyond this.
@@ -332,7 +332,10 @@ def predict_waste(conditions: Conditions, choice: Choice) -> float:
 def predict_run_waste(conditions: Conditions, choice: Choice) -> float:
     """Return the waste of a whole run with split batches, which compares local steps fairly with exact ones."""
     waste = predict_waste(conditions, choice)
-    return waste if conditions.sites <= 2 or choice.is_exact else _WHOLE_RUN_WASTE * waste
+    if conditions.sites <= 2 or choice.is_exact:
+        return waste
+    # As a factor on a long period or delay too, it would keep exact steps on a link that is far too slow for them.
+    return waste + (_WHOLE_RUN_WASTE - 1) * _predict_split_waste(conditions, 1)
 
 
 def _predict_split_waste(conditions: Conditions, period: int) -> float:
