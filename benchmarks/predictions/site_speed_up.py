@@ -2,7 +2,8 @@
 
     python benchmarks/predictions/site_speed_up.py
 
-Each job is planned from its link and from the step that one site takes alone, on the whole batch.
+Each job is planned from its link, and from a site's step on its share of the batch. Where no such step was recorded, it
+is planned from the step of one site alone.
 """
 
 import sys
@@ -18,12 +19,13 @@ DISTILGPT2 = "transformer:gpt2-small,layers=6,sequence_length=32,lora_rank=8"
 
 
 class Measured(NamedTuple):
-    """A job whose sites would each take `step_seconds` for the whole `batch`, with its `seconds` and its `losses`."""
+    """A job whose sites take `step_seconds` for `step_batch` examples. Its `losses` are its own and one site's."""
 
     model: str
     optimizer: str
     steps: int
     batch: int
+    step_batch: int
     step_seconds: list[float]
     mbit: float
     round_trip_ms: float
@@ -32,15 +34,15 @@ class Measured(NamedTuple):
 
 
 JOBS = {
-    "LoRA, two sites": Measured(DISTILGPT2, "adamw", 40, 16, [2.92] * 2, 20, 100, 67.3, (3.675, 3.675)),
-    "LoRA, unequal": Measured(DISTILGPT2, "adamw", 40, 16, [2.92, 5.84], 20, 100, 87.6, (3.683, 3.675)),
-    "LoRA, two near sites": Measured(DISTILGPT2, "adamw", 40, 16, [2.84] * 2, 1000, 1, 62.1, (3.674, 3.675)),
-    "Muon, two sites": Measured(SPLIT_MODEL, "muon", 160, 48, [0.52] * 2, 20, 100, 57.5, (1.376, 1.346)),
-    "AdamW, two sites": Measured(SPLIT_MODEL, "adamw", 160, 48, [0.48] * 2, 20, 100, 48.3, (1.862, 1.831)),
-    "two unequal paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2, 4], 0.93, 100, 340.0, (1.651, 1.632)),
-    "four paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2] * 4, 0.93, 100, 132.8, (1.714, 1.632)),
-    "eight paced sites": Measured(SMALL_MODEL, "muon", 240, 48, [2] * 8, 0.93, 100, 84.1, (1.861, 1.632)),
-    "eight paced sites, exact": Measured(SMALL_MODEL, "muon", 160, 48, [4] * 8, 20, 40, 127.5, (1.750, 1.736)),
+    "LoRA, two": Measured(DISTILGPT2, "adamw", 40, 16, 8, [1.63] * 2, 20, 100, 70.2, (3.676, 3.675)),
+    "LoRA, two unequal": Measured(DISTILGPT2, "adamw", 40, 16, 16, [2.92, 5.84], 20, 100, 87.6, (3.683, 3.675)),
+    "LoRA, two, exact": Measured(DISTILGPT2, "adamw", 40, 16, 16, [2.84] * 2, 1000, 1, 62.1, (3.674, 3.675)),
+    "Muon, two": Measured(SPLIT_MODEL, "muon", 160, 48, 48, [0.52] * 2, 20, 100, 57.5, (1.376, 1.346)),
+    "AdamW, two": Measured(SPLIT_MODEL, "adamw", 160, 48, 48, [0.48] * 2, 20, 100, 48.3, (1.862, 1.831)),
+    "paced, two unequal": Measured(SMALL_MODEL, "muon", 240, 48, 24, [1.02, 2.04], 0.93, 100, 340.0, (1.651, 1.632)),
+    "paced, four": Measured(SMALL_MODEL, "muon", 240, 48, 12, [0.53] * 4, 0.93, 100, 132.8, (1.714, 1.632)),
+    "paced, eight": Measured(SMALL_MODEL, "muon", 240, 48, 6, [0.285] * 8, 0.93, 100, 99.2, (1.882, 1.632)),
+    "paced, eight, exact": Measured(SMALL_MODEL, "muon", 160, 48, 6, [0.57] * 8, 20, 40, 127.5, (1.750, 1.736)),
 }
 
 
@@ -55,7 +57,7 @@ def plan(job: Measured) -> anabranch.Plan:
         steps=job.steps,
         global_batch=job.batch,
         step_seconds=job.step_seconds,
-        step_batch_size=job.batch,
+        step_batch_size=job.step_batch,
         bandwidth=f"{job.mbit}Mbit/s",
         latency=job.round_trip_ms / 1e3 / (4 if hub else 2),
         coordinator="https://localhost:29400",
@@ -67,14 +69,12 @@ def plan(job: Measured) -> anabranch.Plan:
 
 
 def main() -> None:
-    print("| job | error of the time | planned loss (range) | measured |\n|---|---:|---:|---:|")
+    print("| job, sites | timed examples | error of the time | planned loss (range) | measured |\n|---|---:|---:|---:|---:|")
     for name, job in JOBS.items():
-        p = plan(job)
-        row = p["auto"]
-        print(row.strategy, p.compute_seconds, row.step_seconds, job.seconds / job.steps, row.shares)
+        row = plan(job)["auto"]
         low, high = row.loss_penalty_range
         loss = f"{row.loss_penalty:+.1%} ({low:+.1%} to {high:+.1%}) | {job.losses[0] / job.losses[1] - 1:+.1%}"
-        print(f"| {name} | {row.total_seconds / job.seconds - 1:+.0%} | {loss} |")
+        print(f"| {name} | {job.step_batch} of {job.batch} | {row.total_seconds / job.seconds - 1:+.0%} | {loss} |")
 
 
 if __name__ == "__main__":

@@ -207,9 +207,9 @@ def draw(results: dict[Run, dict[str, float]], folder: Path) -> None:
             losses = [statistics.fmean(step) for step in zip(*(site["losses"] for site in sites), strict=True)]
             smooth = [statistics.fmean(losses[max(0, end - _WINDOW) : end]) for end in range(1, len(losses) + 1)]
             axes.plot(ends, smooth, color=color, linewidth=2, marker="o", markevery=[-1])
-            label = f"{run.sites}\n{result['seconds']:.0f} s"
-            axes.annotate(label, (ends[-1], smooth[-1]), (7, 0), textcoords="offset points", color=color, va="center")
-        axes.margins(0.1)
+            label = f"{run.sites}: {result['seconds']:.0f} s"
+            axes.annotate(label, (ends[-1], smooth[-1]), (0, -19), textcoords="offset points", color=color, ha="center")
+        axes.margins(0.1, 0.15)
         axes.set(xlabel="seconds from the first step", ylabel=f"training loss, mean of {_WINDOW} steps", xlim=0)
         figure.savefig(folder / "lora.png", dpi=120)
 

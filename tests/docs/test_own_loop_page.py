@@ -2,22 +2,16 @@
 
 import math
 import re
-import subprocess
-import sys
 import textwrap
-from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 from markdown_pages import texts
 from running import Ran
-from site_threads import RelayCoordinator
-from time_limits import scale_timeout
 
 PAGE = "docs/own-loop.md"
-BEFORE, AFTER, TWO_SITES, CHECKPOINTS, _ = texts(PAGE, "python")
+BEFORE, AFTER, _, CHECKPOINTS, _ = texts(PAGE, "python")
 
 
 def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None:
@@ -28,18 +22,8 @@ def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None
     assert not model.weight.equal(names["model"].weight)  # that is the model of the run without a launcher
 
 
-def test_two_sites_save_the_same_trained_average(tmp_path):
-    relay = RelayCoordinator(tmp_path)
-    with ExitStack() as stack:
-        stack.callback(relay.stop)
-        sites = []
-        for name in ("east", "west"):
-            (tmp_path / name).mkdir()
-            (tmp_path / name / "me.token").write_text(replace(relay.keys.invite(name), address=relay.address).reveal())
-            sites.append(stack.enter_context(subprocess.Popen([sys.executable, "-c", TWO_SITES], cwd=tmp_path / name)))
-            stack.callback(sites[-1].kill)
-        assert [site.wait(scale_timeout(90)) for site in sites] == [0, 0]
-    east, west = (torch.load(tmp_path / name / "model.pt")["weight"] for name in ("east", "west"))
+def test_two_sites_save_the_same_trained_average(ran: Ran) -> None:
+    east, west = (torch.load(ran.folder / f"{name}.pt")["weight"] for name in ("east", "west"))
     assert east.equal(west)
     assert (east - 1).abs().max() < 0.2
 
