@@ -86,7 +86,9 @@ def test_batch_that_has_no_equal_passes_is_rounded_with_a_warning_and_keeps_the_
 def test_long_steps_are_exact_on_a_fast_link_and_local_on_a_slow_one():
     job = {"sites": "1xcpu,1xcpu", "tokens": "1M", "step_seconds": 2, "step_batch_size": 8, "latency": "0.5ms"}
     near, far = (make_plan(TINY, upload=rate, **job)["auto"] for rate in ("1Gbit/s", "0.3Mbit/s"))
-    assert (near.strategy, near.loss_penalty) == ("allreduce --compress none --split-batches", 0)
+    assert (near.strategy, near.loss_penalty) == ("allreduce --compress none", 0)
+    both = make_plan(TINY, upload="1Gbit/s", strategies=[near.strategy, "auto"], **job)
+    assert [row.strategy for row in both.rows] == [near.strategy, "auto"]
     assert far.strategy.startswith("streaming-diloco")
     assert 0 < far.loss_penalty < far.loss_penalty_range[1]
 

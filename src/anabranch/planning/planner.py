@@ -144,6 +144,10 @@ class Planner:
     def choose_all(self, groups: Sequence[Mapping[str, ParsedStrategy]]) -> list[Outcome]:
         """Return the best variant of each group, and weigh those whose loss is unknown against the others."""
         outcomes = [self.choose(group) for group in groups]
+        for index, (outcome, group) in enumerate(zip(outcomes, groups, strict=True)):
+            # Two rows of one name would share the directory of their scripts.
+            if outcome.row.shares and sum(each.row.strategy == outcome.row.strategy for each in outcomes) > 1:
+                outcomes[index] = outcome._replace(row=replace(outcome.row, strategy=next(iter(group))))
         usable = [each for each in outcomes if rank_row(each.row)[:2] == (False, False)]
         known = [
             each.row.equal_loss_seconds for each in usable if each.row.equal_loss_seconds and not each.row.loss_basis
@@ -207,8 +211,8 @@ class Planner:
         candidate = candidate._replace(trial=trial)
         exact = find_exact_choice(parsed, self.conditions, trial)
         if exact and not topology.cluster.stragglers:  # Only local steps can be simulated with those.
-            name = f"{exact.flags} --split-batches"  # Another row may have the same codec.
-            candidate = candidate._replace(label=name, exact=exact, cost=self._predict_rule_cost(exact), compared=None)
+            cost = self._predict_rule_cost(exact)
+            candidate = candidate._replace(label=exact.flags, exact=exact, cost=cost, compared=None)
         return candidate if label == parsed.label else candidate._replace(label=label)
 
     def _assess(self, label: str, parsed: ParsedStrategy) -> Candidate:
