@@ -178,7 +178,8 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0
     tokens = f", {format_throughput(summary['tokens_per_second'])} tokens/s" if summary.get("tokens_per_second") else ""
-    lines.append(f"{summary['seconds']:.1f} s of training, {format_throughput(rate)} samples/s{tokens}")
+    place = " at this site" if folder.read_membership() else ""
+    lines.append(f"{summary['seconds']:.1f} s of training, {format_throughput(rate)} samples/s{tokens}{place}")
     lines += (
         wrap_lines(f"MFU {summary['mfu']:.1%} of {format_mfu_peak(summary)}", COLUMNS) if summary.get("mfu") else []
     )

@@ -52,4 +52,5 @@ def describe_gain(gain: Gain, *, is_running: bool = False) -> str:
     comparison = f"{bound}{gain.speed_up:.2f} times as fast as {gain.fastest} alone"
     if is_running:
         return f"The sites are {comparison}, and have {verb} {format_time_span(abs(gain.saved))} so far."
-    return f"The sites were {comparison}, and {verb} {format_time_span(abs(gain.saved))}."
+    time = f"{bound if gain.saved >= 0 else ''}{format_time_span(abs(gain.saved))}"
+    return f"The sites were {comparison}, and {verb} {time}, not counting their start."

@@ -113,7 +113,7 @@ class Closing:
         self._state.load(result.values)
         last = self._membership.last
         oldest = get_name(next(iter(last.weights))) if last else ""
-        self._report(announce, "The sites had different values of {}, and now all have their mean.", result.averaged)
+        self._report(announce, "All sites now have the mean of their different values of {}.", result.averaged)
         self._report(
             notice,
             f"The sites had different values in the buffers {{}}. All now have those of {oldest}, and the others' are "

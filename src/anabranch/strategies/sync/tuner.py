@@ -66,7 +66,7 @@ _EVALUATED_ROUNDS = 100  # A warning that the sites gain nothing must hold for m
 _UNEQUAL_PACE = 0.75
 _SMALLER = 0.8
 _TEXT_BYTES = 256
-_SLOW_LINK = "because waiting for every round costs more than those waste"
+_SLOW_LINK = "because the link is too slow to wait for in every step"
 
 
 class Sample(NamedTuple):
