@@ -69,9 +69,8 @@ def plan(job: Measured) -> anabranch.Plan:
 
 
 def main() -> None:
-    print(
-        "| job, sites | timed examples | error of the time | planned loss (range) | measured |\n|---|---:|---:|---:|---:|"
-    )
+    print("| job, sites | timed examples | error of the time | planned loss (range) | measured |")
+    print("|---|---:|---:|---:|---:|")
     for name, job in JOBS.items():
         row = plan(job)["auto"]
         low, high = row.loss_penalty_range

@@ -7,9 +7,6 @@ import pytest
 from site_threads import RelayCoordinator
 
 from anabranch.cli.main import main
-from anabranch.errors import UsageError
-from anabranch.training.config.schema import Config
-from anabranch.training.joining.adopting import adopt_options
 from anabranch.utils.output import print_error
 
 pytestmark = pytest.mark.slow
@@ -29,6 +26,7 @@ def _invited(tmp_path, monkeypatch):
     [
         ("train --steps 20", 2, "use --max-steps"),
         ("train --token me.token", 2, "Did you mean --token-file?"),
+        ("train --model gpt", 2, "DATA is missing"),
         ("train --preset ma", 2, "docs/papers/ma2014.md"),
         ("join me.token bok.txt", 2, "bok.txt does not exist"),
         ("join me.token digits --test-data tset.csv", 2, "tset.csv does not exist"),
@@ -41,11 +39,6 @@ def _invited(tmp_path, monkeypatch):
 def test_command_answers(command, code, answer, capfd):
     assert main(command.split()) == code
     assert answer in "".join(capfd.readouterr())
-
-
-def test_site_without_data_is_asked_for_the_text_of_a_language_model():
-    with pytest.raises(UsageError, match="DATA is missing"):
-        adopt_options(Config(), (), (), {"model": "gpt", "epochs": 1})
 
 
 def test_terminal_gets_the_command_of_an_error_on_its_own_line(capsys, monkeypatch):

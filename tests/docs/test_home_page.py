@@ -15,5 +15,5 @@ def test_guide_runs_the_job_that_it_has_planned(ran: Ran) -> None:
     assert f"{row.join_commands[0]}\n" in texts(PAGE, "text")
     scripts = re.findall(r"^sh (\S+)\.sh$", read(PAGE), re.MULTILINE)
     assert [(ran.folder / f"{name}.{kind}").exists() for name in scripts for kind in ("sh", "ps1")] == 6 * [True]
-    (folder,) = set(re.findall(r"runs/\S+", read(PAGE)))
+    (folder,) = set(re.findall(r"(?:sample|export) (runs/\S+)", read(PAGE)))
     assert f" --out {folder} " in row.commands[1]

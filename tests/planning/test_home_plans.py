@@ -93,6 +93,10 @@ def test_long_steps_are_exact_on_a_fast_link_and_local_on_a_slow_one():
     assert 0 < far.loss_penalty < far.loss_penalty_range[1]
 
 
+def test_one_listed_cpu_is_one_process():
+    assert anabranch.plan(TINY, "h100-sites", sites="1xcpu", steps=10, strategies="allreduce").devices == 1
+
+
 def test_auto_adds_batches_with_an_option_that_split_ones_refuse():
     row = make_plan(strategies="auto --weight-by-examples")["auto"]
     assert not row.shares

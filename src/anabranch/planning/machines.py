@@ -118,7 +118,9 @@ def describe_machines(
         notes.append(
             f"The stragglers and failures of {described.name} are ignored, because its sites are listed or unequal."
         )
-    return Machines(hardware, tuple(listed), size["workers"], tuple(notes))
+    is_one_process = [site.device for site in listed] == ["CPU"]  # A lone node would get a worker for each core.
+    workers = size["workers"] or (1 if is_one_process else None)
+    return Machines(hardware, tuple(listed), workers, tuple(notes))
 
 
 def _join_sites(sites: Sequence[Site], cluster: Cluster, link: dict[str, Any]) -> Cluster:

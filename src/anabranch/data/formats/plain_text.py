@@ -176,6 +176,10 @@ def find_text_file(name: str) -> Path:
     try:
         path = Path(name).expanduser()
         if not path.is_file():
+            if name == "digits":  # the default of the commands
+                raise UsageError(
+                    f"A language model needs text, but DATA is missing. Pass a text file as {flag('data')}."
+                )
             problem = "is not a file" if path.exists() else "is not an existing file"
             raise UsageError(f"A language model needs text, but {name} {problem}. Pass a text file as {flag('data')}.")
     except (OSError, RuntimeError) as error:  # `expanduser` raises RuntimeError for an unknown user.

@@ -59,8 +59,6 @@ def adopt_options(
     if "model" in given and job["model"] != LOCAL:
         adopted |= _complete_model(config.model.description, ModelDescription.parse(job["model"]))
     model = ModelDescription.parse(adopted.get("model", config.model.model))
-    if model.is_language_model and config["data"] == Config()["data"]:
-        raise make_refusal(config, "the job needs a text, but DATA is missing. Add this site's file, such as book.txt")
     if not model.has_activation_option:
         adopted.pop("activation", None)
     # Token ids need no tokenizer. If the site reads a text, the comparison of the vocabularies asks for it.
