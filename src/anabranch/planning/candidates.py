@@ -44,7 +44,7 @@ def parse_strategies(strategies: Strategies) -> dict[str, ParsedStrategy]:
 def resolve_auto(parsed: ParsedStrategy, conditions: Conditions) -> ParsedStrategy:
     """Return the local steps that `auto`, with the options of `parsed`, chooses under these `conditions`."""
     create_strategy(parsed)  # It checks the options.
-    chosen = choose(conditions, _list_given(parsed))
+    chosen = choose(conditions, _list_fixed_options(parsed))
     # `train` gives this schedule the same outer settings, so the name can do without them.
     options = {name: value for name, value in chosen._asdict().items() if name not in OUTER_OPTIONS}
     words = [word for pair in {**options, **parsed.options}.items() for word in to_option_arguments(*pair)]
@@ -53,18 +53,19 @@ def resolve_auto(parsed: ParsedStrategy, conditions: Conditions) -> ParsedStrate
 
 def find_trial(parsed: ParsedStrategy, conditions: Conditions, round_trip: float) -> Choice:
     """Return the settings with which `auto` begins, before it knows its step and its link."""
-    given = _list_given(parsed)
+    fixed_options = _list_fixed_options(parsed)
     unmeasured = conditions._replace(may_be_exact=True, step_seconds=0.0, all_processes=0)
-    return choose_trial(guess_link(unmeasured, round_trip), given) or choose_probe(conditions.weights, given)
+    trial = choose_trial(guess_link(unmeasured, round_trip), fixed_options)
+    return trial or choose_probe(conditions.weights, fixed_options)
 
 
 def find_exact_choice(parsed: ParsedStrategy, conditions: Conditions, trial: Choice) -> Choice | None:
     """Return the exact steps that `auto` keeps after its `trial`, if any."""
-    choice = choose(conditions._replace(may_be_exact=trial.is_exact), _list_given(parsed))
+    choice = choose(conditions._replace(may_be_exact=trial.is_exact), _list_fixed_options(parsed))
     return choice if choice.is_exact else None
 
 
-def _list_given(parsed: ParsedStrategy) -> dict[str, Any]:
+def _list_fixed_options(parsed: ParsedStrategy) -> dict[str, Any]:
     return {name: value for name, value in parsed.options.items() if name in Choice._fields}
 
 

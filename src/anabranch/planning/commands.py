@@ -121,7 +121,17 @@ class Job:
         Raises:
             UsageError: If `train` cannot run `strategy` on the workers `shares`.
         """
-        topology, capabilities = self.topology, get_capabilities(strategy)
+        self._check_trainable(parsed, strategy, shares)
+        common = [*self._list_data(), "--model", self.model, *self._list_strategy(parsed, strategy, outer)]
+        folder = f"runs/{to_file_name((self.split or parsed).label)}"
+        if not self.has_sites:
+            return (self._make_cluster_command([*common, *self._list_training(shares, 0, learning_rate)], folder),)
+        self._check_sites(strategy)
+        training = [[*common, *self._list_training(shares, site, learning_rate)] for site in range(len(shares))]
+        return (self._host_coordinator(), *self._iter_site_commands(strategy, shares, training, folder))
+
+    def _check_trainable(self, parsed: ParsedStrategy, strategy: Strategy, shares: Sequence[Share]) -> None:
+        capabilities = get_capabilities(strategy)
         if getattr(shares[0].profile.transformer, "lora_rank", 0):
             raise UsageError(f"LoRA needs your own loop or trainer. Start from {LORA_EXAMPLE}")
         if self.model and (lacking := {share.step.layout.dtype for share in shares} - _DTYPES.keys()):
@@ -134,49 +144,47 @@ class Job:
             raise UsageError("asynchronous strategies need a placement of their servers")
         if any(share.topology.size > 1 for share in shares) and capabilities.exchange.needs_full_model:
             raise UsageError("each GPU would need the full model")
-        common = [*self._list_data(), "--model", self.model, *self._list_strategy(parsed, strategy, outer)]
-        folder = f"runs/{to_file_name((self.split or parsed).label)}"
-        if not self.has_sites:
-            nodes = -(-topology.workers // topology.per_node) * topology.span
-            if topology.workers % min(topology.per_node, topology.workers):
-                raise UsageError("the nodes would have unequal numbers of workers")
-            options = [*common, *self._list_training(shares, 0, learning_rate), "--workers", topology.workers]
-            return (
-                _launch(
-                    nodes,
-                    topology.workers * topology.size // nodes,
-                    [*options, *self._list_backup(), "--out", folder],
-                ),
-            )
+
+    def _check_sites(self, strategy: Strategy) -> None:
         try:
             describe_strategy(strategy, "join")
         except UsageError:
             raise UsageError("sites that start separately do not support the strategy or its options") from None
         if obstacle := self.find_obstacle(strategy):
             raise UsageError(obstacle)
+
+    def _make_cluster_command(self, training: Sequence[object], folder: str) -> str:
+        topology = self.topology
+        if topology.workers % min(topology.per_node, topology.workers):
+            raise UsageError("the nodes would have unequal numbers of workers")
+        nodes = -(-topology.workers // topology.per_node) * topology.span
+        options = [*training, "--workers", topology.workers, *self._list_backup(), "--out", folder]
+        return _launch(nodes, topology.workers * topology.size // nodes, options)
+
+    def _iter_site_commands(
+        self, strategy: Strategy, shares: Sequence[Share], training: Sequence[Sequence[object]], folder: str
+    ) -> Iterator[str]:
+        """Yield each site's command, which adds the way to the job to its `training` options."""
         chosen, needed = self.count_connections(min(share.topology.size for share in shares))
         prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " if needed > chosen > 0 else ""
         required = ["--min-replicas", len(shares)]
-        if capabilities.exchange.sites == "elastic":  # The others train on while a site rejoins.
+        if get_capabilities(strategy).exchange.sites == "elastic":  # The others train on while a site rejoins.
             required = [
                 "--start-sites",
                 len(shares),
                 "--min-sites" if self.split else "--min-replicas",
                 len(shares) - 1,
             ]
-        commands = [self._host_coordinator()]
         names = name_sites([each.batch for each in shares])
         if self.split:  # All sites read all data.
             names = [f"site-{site}" for site in range(len(shares))]
         for site, (share, name) in enumerate(zip(shares, names, strict=True)):
-            options = [*common, *self._list_training(shares, site, learning_rate)]
-            options += ["--join", self.coordinator or COORDINATOR, *required, "--site", name]
+            options = [*training[site], "--join", self.coordinator or COORDINATOR, *required, "--site", name]
             options += ["--token-file", f"site-{site}.token"] if self.relay else []
             options += ["--wait-for-job"] if self.split and site else []  # The first site's batch is the job's.
             nodes = share.topology.span
             options += [*self._list_backup(), "--out", f"{folder}-site-{site}"]
-            commands.append(prefix + _launch(nodes, share.topology.size // nodes, options))
-        return tuple(commands)
+            yield prefix + _launch(nodes, share.topology.size // nodes, options)
 
     def make_join_commands(self, shares: Sequence[Share]) -> tuple[str, ...]:
         """Return the short command of each site but the first. A coordinator on the direct path has no tokens."""

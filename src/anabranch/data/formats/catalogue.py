@@ -91,6 +91,7 @@ TEXT_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
 TABLE_SUFFIXES = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
 FORMATS: dict[str, Reader] = _readers(CURRENT)
 """The reader for each supported file extension, such as ".csv". Add an entry to support another format."""
+DEFAULT_DATASET = "digits"
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # For text tables. Other readers detect compression themselves.
 
 

@@ -10,7 +10,13 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, FORMATS, TEXT_SUFFIXES, format_suffix
+from anabranch.data.formats.catalogue import (
+    COMPRESSION_SUFFIXES,
+    DEFAULT_DATASET,
+    FORMATS,
+    TEXT_SUFFIXES,
+    format_suffix,
+)
 from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding, is_binary
 from anabranch.data.formats.json_text import JSON_SUFFIXES, extract_documents, starts_like_json
 from anabranch.data.tables.text import open_decompressed, translate_read_errors
@@ -176,7 +182,7 @@ def find_text_file(name: str) -> Path:
     try:
         path = Path(name).expanduser()
         if not path.is_file():
-            if name == "digits":  # the default of the commands
+            if name == DEFAULT_DATASET:
                 raise UsageError(
                     f"A language model needs text, but DATA is missing. Pass a text file as {flag('data')}."
                 )

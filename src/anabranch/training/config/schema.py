@@ -12,6 +12,7 @@ from anabranch.comm.launchers import World as World
 from anabranch.data import CURRENT_RULES, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.config import Behavior, LogTarget
+from anabranch.data.formats.catalogue import DEFAULT_DATASET
 from anabranch.data.formats.content import Header
 from anabranch.data.formats.token_files import TokenDtype
 from anabranch.data.labels import Problem
@@ -58,7 +59,7 @@ def get_epoch_limit(epochs: int, max_steps: int | None) -> int | None:
 class DataOptions:
     """Dataset and preprocessing."""
 
-    data: Annotated[str, tyro.conf.arg(metavar="NAME|PATH")] = option("digits", local=True)
+    data: Annotated[str, tyro.conf.arg(metavar="NAME|PATH")] = option(DEFAULT_DATASET, local=True)
     """Dataset to train on, the same as DATA: digits, mnist, coursera-digits, or a path.
     A path can be a table (.csv, …), an array file (.npz, .mat, …), a directory of images, or text for a language model.
     A language model also takes token ids: a .npy or .bin file, or a directory of them.
