@@ -30,6 +30,8 @@ def _invited(tmp_path, monkeypatch):
         ("train --preset ma", 2, "docs/papers/ma2014.md"),
         ("join me.token bok.txt", 2, "bok.txt does not exist"),
         ("join me.token digits --test-data tset.csv", 2, "tset.csv does not exist"),
+        ("join me.token digits --model hf:./modle", 2, "model folder ./modle does not exist"),
+        ("join me.token digits --tokenizer ./tokeniser", 2, "tokenizer folder ./tokeniser does not exist"),
         ("status me.token --json", 0, '"not started"'),
         ("status my.token", 2, "Cannot read"),
         ("doctor me.token", 0, "https://127.0.0.1"),

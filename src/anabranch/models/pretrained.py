@@ -116,10 +116,15 @@ def make_missing_tokenizer_error(name: str) -> UsageError:
     )
 
 
+def check_folder(name: str, content: str) -> None:
+    """Raise a `UsageError` if `name` can only be a path, but there is no folder with that `content`."""
+    if name.startswith(("/", ".", "~")) and not Path(name).is_dir():
+        raise UsageError(f"The {content} folder {name} does not exist. Pass a folder that save_pretrained wrote.")
+
+
 def load_config(name: str) -> Any:
     """Return the transformers configuration of the model `name`, after checking that it is a causal language model."""
-    if name.startswith(("/", ".", "~")) and not Path(name).is_dir():
-        raise UsageError(f"The model folder {name} does not exist. Pass a folder that save_pretrained wrote.")
+    check_folder(name, "model")
     with _loading(name, "the configuration") as transformers:
         config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
         if config.is_encoder_decoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:

@@ -4,11 +4,9 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from os import PathLike, fspath
-from os.path import exists, expanduser
 from typing import Any
 
 from anabranch.backup import check_address
-from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag, using_python_option_names
 from anabranch.planning import notes
 from anabranch.planning.alternatives import (
@@ -36,6 +34,7 @@ from anabranch.simulation.cluster import Cluster, checks
 from anabranch.sites import Coordinator, is_relay_address, parse_relay_address
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.registry.parser import ParsedStrategy, Strategies
+from anabranch.training.resume import is_missing_path
 from anabranch.utils.keywords import suggesting_keywords
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
@@ -212,7 +211,7 @@ def plan(
     # On a GPU without bf16, the user's own loop gets fp16 by default.
     is_half = step.layout.value_bytes == 2 and (step.layout.dtype != "bf16" or name in ("bf16", "bfloat16"))
     path = None if data is None else fspath(data)
-    if path is not None and path not in SOURCES and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
+    if is_missing_path(path):
         notice(f"{path} does not exist on this machine. The commands need it on every machine that runs them.")
     job = Job(model_name or "", topology, num_steps, path, coordinator, is_half, is_unequal=unequal is not None)
     job = replace(job, optimizer=optimizer, backup=backup)

@@ -61,6 +61,8 @@ def _build_tiles(plan: Plan) -> tuple[Tile, ...]:
     if (best := find_best(plan)) is None:
         return ()
     name, step, total, utilization, _, memory, *_ = table.make_cells(plan, best)
+    if best.shares:  # The table has the settings that it chooses.
+        name = "auto, with split batches"
     capacity = f"of {format_bytes(plan.device_memory)}" if plan.device_memory else ""
     return (
         *(

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         compare_properties,
         format_difference,
         hash_text,
+        is_neutral_option,
         make_definition_error,
         parse_choice,
         shorten,
@@ -145,6 +146,7 @@ __all__ = [
     "get_name",
     "get_size",
     "hash_text",
+    "is_neutral_option",
     "is_relay_address",
     "locate_share",
     "make_definition_error",
@@ -163,7 +165,8 @@ export_lazily(
     {
         "sites.definition": "FROZEN_PROPERTY LOCAL MAX_DEFINITION_BYTES "
         "JobDefinition Property Scalar compare_properties "
-        "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES",
+        "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES "
+        "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS",

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.utils.option_names import to_standard_name
 
 Scalar = str | int | float | bool | None
 Property = str | list[float]
@@ -43,6 +44,7 @@ _BATCH_OPTIONS = {
     "finetune_batch_size": "the batch size in fine-tuning",
     ORDER_SITE: "the site that orders the batches",
 }
+_NEUTRAL_VALUES = {"accumulate": 1, "momentum": 0, "early_momentum": 0, "min_sites": 1, "push": "gradients"}
 _MAX_OPTIONS = 200
 _MAX_NUMBERS = 16
 _FIELDS = ("format", "options", "settings", "properties", "preparation")
@@ -128,6 +130,11 @@ class JobDefinition:
             if self.settings.get(name) != job.settings.get(name)
         }
         return differences | compare_properties(self.properties, job.properties)
+
+
+def is_neutral_option(name: str, value: object) -> bool:
+    """Return whether the option `name` has no effect with that `value`, so that a list for people can omit it."""
+    return (to_standard_name(name), value) in _NEUTRAL_VALUES.items()
 
 
 def parse_choice(text: str) -> dict[str, Scalar]:

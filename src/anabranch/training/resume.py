@@ -336,17 +336,18 @@ def is_data_path(data: str) -> bool:
 
 def is_data_missing(config: Config) -> bool:
     """Return whether the settings name a data path that does not exist."""
-    return _is_missing(config.data.data)
+    return is_missing_path(config.data.data)
 
 
-def _is_missing(data: str | None) -> bool:
+def is_missing_path(data: str | None) -> bool:
+    """Return whether `data` names a file or folder that does not exist."""
     return data is not None and is_data_path(data) and not _exists(Path(data))
 
 
 def check_data_exists(config: Config) -> None:
     """Raise if the data of a stored run are no longer at the stored path."""
     for name in _DATA_PATHS:
-        if _is_missing(config[name]):
+        if is_missing_path(config[name]):
             raise UsageError(
                 f"The run's {name.replace('_', ' ')} are no longer at {config[name]}. Pass their new location with "
                 f"{flag(name)} PATH."
@@ -358,7 +359,7 @@ def _relocate_data(config: Config, name: str, run_path: Path) -> Config:
 
     The stored path is tried relative to the run and its parents, and then the file name alone in and beside the run.
     """
-    if not _is_missing(data := config[name]):
+    if not is_missing_path(data := config[name]):
         return config
     bases = [run_path, *run_path.absolute().parents[:_SEARCHED_PARENTS]]
     candidates = [base / data for base in bases if not Path(data).is_absolute()]

@@ -279,6 +279,8 @@ METRIC_NOTES = {
     "boundaries, over all examples, relative to the norm of the copies.",
     METRIC_LABELS["examples left out"]: "Examples whose updates had not been pushed when a quorum of workers ended "
     "the epoch.",
+    METRIC_LABELS["rate factor"]: "Factor on the learning rate of local steps. Adam and Muon would otherwise learn "
+    "less from a share of the batch than from all of it.",
     "RMS error": "Root mean squared difference between outputs and targets, over all training examples.",
 }
 

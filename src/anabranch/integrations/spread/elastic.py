@@ -191,6 +191,8 @@ class ElasticOptions:
             _report_unusable_gpu(trained_parameters(module)[0].device)
         job = _fetch_job_options(coordinator, name, processes, undo, may_start=self.plan.may_start)
         options, strategy = self._adopt(job, parsed, strategy)
+        if processes.rank == 0:  # Loading the kernels and comparing the models takes some seconds.
+            announce(f"Site {name} prepares to {'join' if job else 'start'} the job.")
         membership = options._open(coordinator, name, processes, module, strategy)
         undo.callback(membership.close)
         generators = SiteGenerators(membership)

@@ -13,7 +13,15 @@ from functools import lru_cache
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.sites.definition import EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES, JobDefinition, Scalar, parse_choice
+from anabranch.sites.definition import (
+    EXAMPLES_HASH,
+    ORDER_SITE,
+    SPLIT_BATCHES,
+    JobDefinition,
+    Scalar,
+    is_neutral_option,
+    parse_choice,
+)
 from anabranch.sites.log.gain import Gain, describe_gain
 from anabranch.sites.log.heartbeats import Heartbeat
 from anabranch.sites.log.job import Job, get_name, list_processes
@@ -349,8 +357,9 @@ def tabulate_sites(status: Status) -> list[list[str]]:
 
 
 def list_options(status: Status) -> list[str]:
-    """Return each of the job's options as it is written on a command line."""
-    options = {f"--{name.replace('_', '-')}": value for name, value in status.get("options", {}).items()}
+    """Return each of the job's options that has an effect, as it is written on a command line."""
+    effective = {name: value for name, value in status.get("options", {}).items() if not is_neutral_option(name, value)}
+    options = {f"--{name.replace('_', '-')}": value for name, value in effective.items()}
     shown = {name: value for name, value in options.items() if value is not None and value is not False}
     return [name if value is True else f"{name}={value}" for name, value in shown.items()]
 

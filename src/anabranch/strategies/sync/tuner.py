@@ -331,12 +331,13 @@ class Tuner(Chooser):
     def _report(self, commit: Commit) -> None:
         conditions = self._review.conditions
         if self._said != self.choice:
+            verb = "has now chosen" if self._said else "has chosen"
             self._said = self.choice
             is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
             link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
             announce(
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
-                f"auto has chosen --strategy {self.choice.flags}"
+                f"auto {verb} --strategy {self.choice.flags}"
             )
         if not (self._has_warned or commit.splits):  # `GainMeter` then measures the gain.
             self._warn_of_no_gain(commit)

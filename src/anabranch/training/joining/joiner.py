@@ -5,7 +5,6 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from os.path import exists, expanduser
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from anabranch.backup import Bucket, check_job, format_job, has_backups
 from anabranch.data import Preparation
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import CheckpointError, DataError, UsageError, flag
+from anabranch.models.pretrained import check_folder
 from anabranch.sites import (
     ORDER_SITE,
     SPLIT_BATCHES,
@@ -24,6 +24,7 @@ from anabranch.sites import (
     explain_differences,
     find_coordinator,
     get_last_rollback,
+    is_neutral_option,
     make_definition_error,
     merge_histories,
 )
@@ -31,6 +32,7 @@ from anabranch.training.changes import SHARED_PLAN, Plan, has_returned, order_ro
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.kinds import JOB_TOPICS
+from anabranch.training.config.model import resolve_tokenizer_name
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.initial_weights import read_stack_preparation, resolve_source
@@ -49,7 +51,7 @@ from anabranch.training.joining.splitting import (
     leave_open,
     list_batch_options,
 )
-from anabranch.training.resume import describe_fresh_start, is_data_path
+from anabranch.training.resume import describe_fresh_start, is_missing_path
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.notices import notice, skip_repeated_notices
@@ -57,7 +59,6 @@ from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_replicas"
 _UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES)
-_NEUTRAL = (("accumulate", 1), ("momentum", 0), ("early_momentum", 0), (_MIN_SITES, 1), ("push", "gradients"))
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -216,7 +217,7 @@ class Joiner:
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
-        news = {name: x for name, x in news.items() if (name, x) not in _NEUTRAL}
+        news = {name: x for name, x in news.items() if not is_neutral_option(name, x)}
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):
@@ -308,8 +309,12 @@ def _check_files(config: Config) -> None:
     """Raise a `UsageError` for a missing file, which would otherwise be found only after the wait for the job."""
     for name in ("data", "test_data"):
         path = config[name]
-        if path and is_data_path(path) and not exists(expanduser(path)):  # noqa: PTH110, PTH111 - these never raise
+        if is_missing_path(path):
             raise UsageError(f"{flag(name)} {path} does not exist. Check the name, or copy the data to this machine.")
+    if config.model.model.startswith("hf:"):
+        check_folder(config.model.description.with_absolute_folder().name, "model")
+    if config.data.tokenizer:
+        check_folder(resolve_tokenizer_name(config.data.tokenizer), "tokenizer")
 
 
 def _check_backup(config: Config, position: Position) -> None:
