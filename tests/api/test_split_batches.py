@@ -126,6 +126,7 @@ def test_three_unequal_sites_take_exactly_the_batches_of_one(strategy, relay):
     assert max(sites["b"].sizes) == 3 < max(sites["a"].sizes)
 
 
+@pytest.mark.core
 def test_sites_with_sgd_and_a_round_in_each_step_follow_one_site(relay):
     recipe = RECIPE | {"strategy": "averaging --every 1", "optimizer": "sgd", "momentum": 0, "batch_size": 20}
     alone = Site().fit(relay, "a", **recipe)
@@ -385,6 +386,7 @@ class Tagger(nn.Embedding):
 
 
 @pytest.mark.parametrize("slowness", [(1, 1), (1, 2, 6)])
+@pytest.mark.core
 def test_exact_steps_on_sequences_of_unequal_lengths_give_the_weights_of_one_site(slowness, relay):
     def fit(name, slowness=1, **options):
         LOCAL.site = Site(lambda _: slowness)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from anabranch.cli.coordinator import _watch
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Job
-from anabranch.sites.monitoring.monitor import JobMonitor
+from anabranch.sites.monitoring.monitor import JobMonitor, list_options
 
 
 def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
@@ -22,3 +22,8 @@ def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
     _watch(lambda: monitor.observe(*states.pop(0)), SimpleNamespace(wait=lambda _: not states))
     shown = [line.split(maxsplit=1)[1] for line in capsys.readouterr().out.splitlines() if line.startswith("  b ")]
     assert shown == ["trains", "has left or failed", "waits to be admitted", "trains", "has left or failed"]
+
+
+def test_status_omits_options_without_an_effect():
+    options = {"optimizer": "adamw", "momentum": 0.0, "early_momentum": 0.0, "min_sites": 1, "accumulate": 4}
+    assert list_options({"options": options}) == ["--optimizer=adamw", "--accumulate=4"]

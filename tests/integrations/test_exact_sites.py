@@ -139,6 +139,7 @@ def test_sites_equal_a_loop_without_anabranch(relay, strategy, slowness):
     assert len({len(loop.batches[17]) for loop in loops}) == len(set(slowness))
 
 
+@pytest.mark.core
 def test_added_batches_of_different_sizes_count_by_their_tokens(relay):
     loops = [Loop(), Loop()]
     options = {"split_batches": False, "start_sites": 2}
@@ -163,6 +164,7 @@ def test_error_feedback_keeps_four_bits_close_to_the_exact_result(relay, count):
     assert 0 < (flatten(first.model) - exact).norm() < 0.03 * (exact - flatten(Model())).norm()
 
 
+@pytest.mark.core
 def test_others_commit_the_step_of_a_failed_site_and_then_take_its_share(relay):
     def crash(replica):
         if replica.steps == 6:

@@ -6,6 +6,7 @@ import re
 import shlex
 
 import pytest
+import torch
 
 import anabranch
 from anabranch.errors import UsageError
@@ -161,6 +162,15 @@ def test_slowest_direction_limits_the_job_and_each_site_has_its_price():
 def test_bad_option_is_named(options, message):
     with pytest.raises(UsageError, match=message):
         make_plan(**options)
+
+
+def test_auto_on_one_machine_is_plain_training_and_has_no_penalty():
+    plan = anabranch.plan(TINY, "ethernet-1g", sites="1xcpu", steps=100, strategies="auto", curves=False)
+    assert plan["auto"].loss_penalty == 0
+    assert "unknown" not in " ".join(list_verdict(plan))
+    options = {"optimizer": "adamw", "learning_rate": 1e-3, "epochs": 2, "progress": False}
+    auto, plain = (anabranch.fit("mlp", "digits", strategy=name, **options) for name in ("auto", "allreduce"))
+    torch.testing.assert_close(auto.model.state_dict(), plain.model.state_dict())
 
 
 def test_commands_have_the_backup_and_a_further_site_joins_with_its_own_batch():

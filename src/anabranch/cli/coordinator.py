@@ -93,7 +93,7 @@ def _announce(host: str, port: int, scheme: str, site_option: str, advice: str =
     if address.is_loopback:
         print_line(f"Only this machine can reach that. For others, pass --listen 0.0.0.0:{port}.")
     elif address.is_unspecified and scheme:
-        print_line("Any other name or address of this machine works too.")
+        print_line("A site outside this network needs your public address in place of that name.")
 
 
 @contextmanager
@@ -107,7 +107,7 @@ def _host_relay(listener: socket.socket, folder: str) -> Iterator[Callable[[], S
     host, port = listener.getsockname()[:2]
     with closing(RelayServer(listener, keys)) as server:
         advice = (
-            f"Make that file with: anabranch invite NAME --keys {shell_quote(folder)} > FILE\n"
+            f"If you lack that file, run: anabranch invite NAME --keys {shell_quote(folder)} > FILE\n"
             "If you invite with --address, sites need no --join, and all but the first run: anabranch join FILE DATA"
         )
         _announce(host, port, "https://", "--token-file FILE", advice)

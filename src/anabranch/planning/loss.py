@@ -19,6 +19,7 @@ from anabranch.comm.compression import NONE
 from anabranch.planning.figures import MARGIN
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.strategies import Allreduce, DiLoCo, Strategy, StreamingDiLoCo
+from anabranch.strategies.auto import Auto
 from anabranch.strategies.registry.declaration import get_capabilities
 from anabranch.strategies.sync.choice import WASTE_OF_BATCH, Choice, Conditions, predict_run_waste, predict_waste
 from anabranch.training.outer_settings import PUBLISHED_MOMENTUM, get_published_rate
@@ -137,6 +138,8 @@ def predict_loss_cost(strategy: Strategy, profile: ModelProfile, workers: int, s
     """Return the cost of `strategy` on `workers` workers, or why the published measurements do not tell it."""
     exchange = get_capabilities(strategy).exchange
     if type(strategy) is Allreduce and (exchange.codec in (NONE, "bf16") or workers == 1):
+        return LossCost(0.0, 1.0, (1.0, 1.0))
+    if isinstance(strategy, Auto) and workers == 1 and strategy == Auto(strategy.rule):  # That is plain training.
         return LossCost(0.0, 1.0, (1.0, 1.0))
     is_poor = exchange.rate_rounds(steps) != "enough"
     if (

@@ -20,7 +20,7 @@ METRIC_LABELS = {
     "distance of copies": "relative ADMM residual",
     "examples left out": "examples skipped by the quorum",
     "late pushes, dropped so far": "late pushes dropped (cumulative)",
-    "rate factor": "learning-rate factor for a share of the batch",
+    "rate factor": "factor on the learning rate",
 }
 """Display labels for the keys under which strategies store their metrics."""
 

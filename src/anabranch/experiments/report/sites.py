@@ -54,7 +54,7 @@ def build_sites_section(runs: Sequence[Run], score: str, scores: Mapping[str, fl
     texts = [
         f"With {first.sites} sites, {first.site.name} ended {first.speed_up:.2f} times as fast as {first.alone.name} "
         f"on one site: after {format_duration(_get_seconds(first.site))} instead of "
-        f"{format_duration(_get_seconds(first.alone))}."
+        f"{format_duration(_get_seconds(first.alone))}. Both times leave out the start and the final evaluation."
     ]
     if not all(pair.has_same_recipe for pair in pairs):
         texts.append("Where the recipes differ, the runs have done different work, so compare their scores too.")

@@ -9,8 +9,8 @@ from anabranch.utils.formatting import format_time_span
 class Gain(NamedTuple):
     """The `seconds` that some rounds of several sites took, and those that they `saved`, which may be negative.
 
-    `fastest` is the name of the site with which they are compared. The gain `is_bound` from above if no site knew the
-    fixed part of a step.
+    `fastest` is the name of the site with which they are compared. The gain `is_bound` if no site knew the
+    fixed part of a step. It is then too high, unless a smaller batch suits the caches better.
     """
 
     seconds: float = 0.0
@@ -47,10 +47,10 @@ def describe_gain(gain: Gain, *, is_running: bool = False) -> str:
     """Return a sentence on `gain`, or "" if there were no rounds of several sites."""
     if not gain.seconds:
         return ""
-    bound = "at most " if gain.is_bound else ""
+    bound = "roughly " if gain.is_bound else ""
     verb = "saved" if gain.saved >= 0 else "lost"
     comparison = f"{bound}{gain.speed_up:.2f} times as fast as {gain.fastest} alone"
     if is_running:
         return f"The sites are {comparison}, and have {verb} {format_time_span(abs(gain.saved))} so far."
     time = f"{bound if gain.saved >= 0 else ''}{format_time_span(abs(gain.saved))}"
-    return f"The sites were {comparison}, and {verb} {time}, not counting their start."
+    return f"The sites were {comparison}, and {verb} {time}. This estimate leaves out their start."
