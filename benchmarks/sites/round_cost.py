@@ -24,6 +24,7 @@ from harness.language_runs import SPLIT_MODEL, Run, load_text
 from harness.rig import add_rig_option, check_rig
 
 _SKIPPED_STEPS = 10
+_REFERENCE_STEPS = 70
 
 
 def measure_step(timed: Timed) -> float:
@@ -52,13 +53,15 @@ def main() -> int:
     run = Run(options.model, options.batch_size, OURS, "auto", 2, "muon", 0.007, options.steps, is_split=True)
     run = replace(run, held_out_tokens=1024, momentum=0.8)
     half = replace(run, library=ALONE, strategy="allreduce", sites=1, batch=run.site_batch)
+    half = replace(half, steps=min(run.steps, _REFERENCE_STEPS))
     ratios = []
     for _ in range(options.repeats):
         with multiprocessing.get_context("fork").Pool(2) as pool:
             reference = max(pool.starmap(run_on_core, [(half, 0), (half, 1)], 1))
         timed = run_on_hosts(run, Link(options.rig, 20, 50))
         ratios.append(measure_step(timed) / reference)
-        print(f"{measure_step(timed):.3f} s against {reference:.3f} s, with {timed.choice}", flush=True)
+        print(f"{measure_step(timed):.3f} s against {reference:.3f} s, with {timed.choice}")
+        print(f"  The whole run took {timed.seconds:.1f} s.", flush=True)
     print(f"A step with the exchange takes {statistics.median(ratios) - 1:+.1%}.")
     return 0
 
