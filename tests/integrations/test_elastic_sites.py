@@ -3,6 +3,7 @@
 import re
 import threading
 import time
+from dataclasses import replace
 
 import pytest
 import torch
@@ -441,6 +442,42 @@ def test_job_trains_on_during_a_transfer_and_the_newcomer_applies_the_rounds(str
     assert newcomer.membership_log[0]["step"] < 8
     assert newcomer.first >= 20
     assert list_contributors(first)[-1] == "01"
+
+
+def test_view_of_the_job_from_before_the_admission_does_not_end_a_transfer(coordinator, held_state):
+    views = []
+
+    def look_back(replica):
+        transfers = replica._elastic_group.membership.protocol.transfer
+        wait_until(lambda: transfers._sender._is_admitted)
+        transfers.awaits_newcomer(views[0], 0)
+        views.append(transfers.is_sending)
+        held_state.set()
+        wait_until(lambda: not views[-1] or len(get_job(replica).members) == 2)
+
+    remember = at_step(0, lambda replica: views.append(replace(get_job(replica), transfers={})))
+    hooks = join_hooks(remember, at_step(0, await_newcomer), at_step(11, look_back))
+    first = start(train, coordinator, 0, before_step=hooks, min_replicas=1)
+    wait_for_job(coordinator)
+    newcomer = start(train, coordinator, 1, min_replicas=1)
+    first.result(scale_timeout(60))
+    assert views[-1] is True
+    finish(first, newcomer)
+
+
+@pytest.mark.parametrize("function", ["send_state", "receive_header"])
+def test_error_that_ends_a_transfer_is_logged_and_the_next_try_succeeds(function, coordinator, monkeypatch, caplog):
+    original = getattr(transfer, function)
+
+    def fail_once(*_, **__):
+        monkeypatch.setattr(transfer, function, original)
+        raise RuntimeError("no memory")
+
+    monkeypatch.setattr(transfer, function, fail_once)
+    monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(3)))
+    caplog.set_level("DEBUG", "anabranch.sites")
+    finish(*(start(train, coordinator, site) for site in range(2)))
+    assert any(line.endswith("ends with RuntimeError('no memory')") for line in caplog.messages)
 
 
 def test_newcomer_that_cannot_catch_up_learns_the_bandwidth_that_it_needs(coordinator, held_state, monkeypatch):

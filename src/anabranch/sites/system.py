@@ -43,6 +43,9 @@ class System:
         def run() -> None:
             # No variable may refer to the future, because its error refers to this frame.
             try:
+                # After a fork, the first new thread that uses torch rebuilds its thread pool, and any other fails
+                # meanwhile. This call does that while it holds the GIL, so the threads take turns.
+                torch.get_num_threads()
                 with torch.no_grad():
                     work[0][1].set_result(work[0][0]())
             except BaseException as error:

@@ -253,5 +253,7 @@ class StateTransfer:
         if self._peers.explain_failure(transfer.sender):
             post_cancel(self._client, transfer.name, _FAILED)
         elif reception.has_failed(1.5 * self._client.timeout):  # A failed sender is found first, within one timeout.
+            if reception.future.done():  # Gloo's errors have no class of their own, so this may not be the link's.
+                trace(self._client.process, "%s ends with %r", transfer.name, reception.future.exception())
             reason = self._peers.describe_link(transfer.sender, self._site)
             post_cancel(self._client, transfer.name, reason, is_link=True)

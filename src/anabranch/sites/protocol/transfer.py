@@ -13,6 +13,7 @@ import json
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
 from itertools import chain, compress, islice
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from anabranch.comm.base import Request
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.torch.messages import DTYPES
 from anabranch.errors import CommunicationError
+from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import TOO_SLOW, Admit, Cancel
 from anabranch.sites.log.job import Commit, Job, Position, get_size, is_sharded, parse_commit
 from anabranch.sites.protocol.mesh import Mesh, Route
@@ -136,7 +138,7 @@ class StateSender:
     def start(self, workers: Workers, connect: Callable[[Job], Mesh]) -> None:
         """Ask for the transfer in the job's log, and then send over the links that `connect` makes."""
         future = workers.start(partial(self._run, connect, self._position))
-        future.add_done_callback(lambda _: setattr(self, "_has_failed", True))
+        future.add_done_callback(self._note_end)
 
     def close(self) -> None:
         """Stop sending, and free the state and the backlog."""
@@ -168,9 +170,9 @@ class StateSender:
 
     def poll(self, job: Job) -> None:
         """Follow the `job`, which may have ended the transfer. Call this regularly."""
-        transfer = job.transfers.get(self.receiver)
-        if transfer is None or transfer.name != self.name:
-            if self._is_admitted or self._has_failed:
+        if not self._is_listed(job):
+            # The sending thread may have seen the admission in a newer state than the caller's.
+            if (self._is_admitted or self._has_failed) and not self._is_listed(self._client.job or job):
                 self.close()
         elif reason := self._peers.explain_failure(self.receiver):
             self.cancel(reason)
@@ -199,6 +201,14 @@ class StateSender:
         is_outrun = len(self._backlog) > self._allowed_backlog and self._mean_seconds < NEAR_SECONDS
         return bool(self._rate) or (is_outrun and waited < 2 * NEAR_SECONDS)
 
+    def _is_listed(self, job: Job) -> bool:
+        return self.receiver in job.transfers and job.transfers[self.receiver].name == self.name
+
+    def _note_end(self, future: Future[None]) -> None:
+        self._has_failed = True
+        if not self.is_closed:
+            trace(self._client.process, "%s ends with %r", self.name, future.exception())
+
     def _run(self, connect: Callable[[Job], Mesh], position: Position) -> None:
         if (job := self._await_admission()) is None:
             self.close()
@@ -226,7 +236,7 @@ class StateSender:
         client = self._client
         settings = self._settings
         while not self.is_closed and (job := client.job):
-            if (transfer := job.transfers.get(self.receiver)) and transfer.name == self.name:
+            if self._is_listed(job):
                 return job
             is_wanted = self.receiver in job.candidates and settings.site in job.members
             if settings.system.now() - self._began > client.timeout or not (is_wanted or settings.site_rank):
