@@ -11,6 +11,7 @@ import argparse
 import builtins
 import contextlib
 import dataclasses
+import gc
 import importlib
 import inspect
 import io
@@ -41,6 +42,7 @@ REFERENCE = Path("docs/reference")  # in the project's root; only --add reads it
 SECONDS = 150  # for one program, or for all that is done with one stored folder
 STARTING_MPI = ("MpiCommunicator",)  # which to look up needs a library that not every machine has
 OPTIONAL = ("SpreadCallback",)  # which need transformers or Lightning: programs check them
+SLOW_IMPORTS = ("torch._dynamo", "numba")  # which dozens of checks would each import
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 HELP_ENTRY = re.compile(r"^  --(\[no-\])?([a-z][a-z0-9-]*)(?: (\S+))?(?=  |$)(.*(?:\n {8}.*)*)", re.MULTILINE)
 WITH_TOPICS = ("train", "simulate", "compare")  # their plain --help lists only some of the options
@@ -407,6 +409,9 @@ def in_a_folder_of_its_own(task: Task, place: Path) -> None:
 
 def failures_of(tasks: list[Task], jobs: int, seconds: float) -> Iterator[tuple[str, str]]:
     """Each task in a process forked from this one, which has imported torch: that saves seconds for each."""
+    for library in SLOW_IMPORTS:
+        importlib.import_module(library)
+    gc.freeze()  # A collection in a child would copy the memory of all modules.
     context, waiting = multiprocessing.get_context("fork"), list(tasks)
     running: dict[str, tuple[ForkProcess, Path, float]] = {}
     with tempfile.TemporaryDirectory(prefix="compat-") as top:

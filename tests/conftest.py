@@ -67,8 +67,8 @@ LINUX_ONLY = [
 collect_ignore_glob = [] if sys.platform == "linux" else LINUX_ONLY
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(selection)
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(selection)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -74,6 +74,13 @@ def test_gate_always_runs_the_core_and_tests_without_a_duration(collect):
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize("group", "12")
+def test_gate_adds_all_fixed_tests_to_each_rotating_part(collect, group):
+    part = ("-m", "rotating", "--splits", "2", "--group", group)
+    assert collect(*part, "--add-fixed") == ["test_new", "test_core", "test_long_and_new", *collect(*part)]
+
+
+@pytest.mark.processes
 def test_rotating_parts_together_have_every_value_for_each_strategy(collect):
     first, second = (collect("-m", "rotating", "--splits", "2", "--group", group) for group in "12")
     assert len(first) == len(second) == 3

@@ -17,6 +17,10 @@ TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "p
 TIERS_OUTSIDE_SELECTION = {"fast", "checks", "cuda", "benchmark"}
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--add-fixed", action="store_true", help="also run the fixed tests, which --splits leaves whole")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     path = config.rootpath / ".ci" / ".test_durations"
@@ -26,7 +30,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         assign_tier(item)
         assign_stage(item, is_new=item.nodeid not in durations)
+    collected = list(items)
+    fixed = set()
+    if config.getoption("add_fixed"):
+        fixed = {item for item in items if item.get_closest_marker("fixed")}
+        items[:] = [item for item in items if item not in fixed]
     yield  # `-m`, `-k` and pytest-split select here.
+    if fixed:
+        selected = fixed.union(items)
+        items[:] = [item for item in collected if item in selected]
     start_long_files_first(items, durations)
 
 
