@@ -27,3 +27,4 @@ def test_site_that_is_being_admitted_again_is_not_shown_as_failed(capsys):
 def test_status_omits_options_without_an_effect():
     options = {"optimizer": "adamw", "momentum": 0.0, "early_momentum": 0.0, "min_sites": 1, "accumulate": 4}
     assert list_options({"options": options}) == ["--optimizer=adamw", "--accumulate=4"]
+    assert "--momentum=0.0" in list_options({"options": options | {"optimizer": "sgd"}})

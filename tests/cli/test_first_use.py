@@ -32,6 +32,7 @@ def _invited(tmp_path, monkeypatch):
         ("join me.token digits --test-data tset.csv", 2, "tset.csv does not exist"),
         ("join me.token digits --model hf:./modle", 2, "model folder ./modle does not exist"),
         ("join me.token digits --tokenizer ./tokeniser", 2, "tokenizer folder ./tokeniser does not exist"),
+        ("join me.token digits --init-from runs/bsae", 2, "No run found in runs/bsae"),
         ("status me.token --json", 0, '"not started"'),
         ("status my.token", 2, "Cannot read"),
         ("doctor me.token", 0, "https://127.0.0.1"),

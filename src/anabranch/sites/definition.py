@@ -132,8 +132,10 @@ class JobDefinition:
         return differences | compare_properties(self.properties, job.properties)
 
 
-def is_neutral_option(name: str, value: object) -> bool:
+def is_neutral_option(name: str, value: object, optimizer: object = None) -> bool:
     """Return whether the option `name` has no effect with that `value`, so that a list for people can omit it."""
+    if name == "momentum" and optimizer == "sgd":  # SGD has momentum by default, so 0 is a choice.
+        return False
     return (to_standard_name(name), value) in _NEUTRAL_VALUES.items()
 
 

@@ -143,8 +143,8 @@ def check_source(run: ResolvedRun, module: nn.Module) -> None:
             notice(f"This run's data differ from those of {name} in their {' and '.join(topics)}.")
 
 
-def _find_source(config: Config) -> tuple[RunDirectory, Config, int | None]:
-    """Return the folder, the settings and the step of the run that `config` starts from, or raise if it cannot."""
+def open_source_run(config: Config) -> tuple[RunDirectory, int | None]:
+    """Return the run that `init_from` names and the step, if it names one. Raise a `UsageError` if there is no run."""
     folder, step = open_run(config.model.init_from or "", may_reuse=True)
     path = folder.path
     if not folder.is_run():
@@ -152,6 +152,13 @@ def _find_source(config: Config) -> tuple[RunDirectory, Config, int | None]:
             f"No run found in {path}. {flag('init_from')} takes a run directory. For a folder that `anabranch export` "
             f"has written, use {flag('model', f'hf:{path}')}."
         )
+    return folder, step
+
+
+def _find_source(config: Config) -> tuple[RunDirectory, Config, int | None]:
+    """Return the folder, the settings and the step of the run that `config` starts from, or raise if it cannot."""
+    folder, step = open_source_run(config)
+    path = folder.path
     if config.run.out is not None and Path(config.run.out).resolve() == path.resolve():
         raise UsageError(
             f"{flag('init_from')} and {flag('out')} name the same run, whose weights would be lost. Choose another "

@@ -35,7 +35,7 @@ from anabranch.training.config.kinds import JOB_TOPICS
 from anabranch.training.config.model import resolve_tokenizer_name
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
-from anabranch.training.initial_weights import read_stack_preparation, resolve_source
+from anabranch.training.initial_weights import is_needed, open_source_run, read_stack_preparation, resolve_source
 from anabranch.training.joining.adopting import adopt_options, list_differences, make_refusal, read_job_options
 from anabranch.training.joining.describing import (
     REMEDIES,
@@ -217,7 +217,7 @@ class Joiner:
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
-        news = {name: x for name, x in news.items() if not is_neutral_option(name, x)}
+        news = {name: x for name, x in news.items() if not is_neutral_option(name, x, options.get("optimizer"))}
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):
@@ -315,6 +315,8 @@ def _check_files(config: Config) -> None:
         check_folder(config.model.description.with_absolute_folder().name, "model")
     if config.data.tokenizer:
         check_folder(resolve_tokenizer_name(config.data.tokenizer), "tokenizer")
+    if is_needed(config):
+        open_source_run(config)
 
 
 def _check_backup(config: Config, position: Position) -> None:
