@@ -358,8 +358,9 @@ def tabulate_sites(status: Status) -> list[list[str]]:
 
 def list_options(status: Status) -> list[str]:
     """Return each of the job's options that has an effect, as it is written on a command line."""
-    given = status.get("options", {})
-    effective = {name: x for name, x in given.items() if not is_neutral_option(name, x, given.get("optimizer"))}
+    job_options = status.get("options", {})
+    optimizer = job_options.get("optimizer")
+    effective = {name: value for name, value in job_options.items() if not is_neutral_option(name, value, optimizer)}
     options = {f"--{name.replace('_', '-')}": value for name, value in effective.items()}
     shown = {name: value for name, value in options.items() if value is not None and value is not False}
     return [name if value is True else f"{name}={value}" for name, value in shown.items()]
