@@ -146,7 +146,8 @@ def _calibrate_as_rank(options: CalibrateArguments, thoroughness: CalibrationSet
 def _has_mpi() -> bool:
     try:
         find_mpirun()
-    except UsageError:
+    except UsageError as error:
+        print_line(f"communication is not measured: {error}")
         return False
     return True
 

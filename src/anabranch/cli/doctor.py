@@ -30,7 +30,7 @@ from anabranch.cli.diagnostics.inspection import (
 from anabranch.cli.diagnostics.selftest import run_self_test
 from anabranch.errors import UsageError
 from anabranch.sites.transport.relay.tokens import find_token_address, is_token_file
-from anabranch.utils.command_line import parse_options
+from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import escape_unprintable
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks, get_launcher_rank
@@ -60,7 +60,7 @@ class Arguments:
     """Check only the coordinator at this address: its port, its certificate and the token, and measure the link."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """File with this site's token, for --join https://HOST:PORT. Default: the variable ANABRANCH_TOKEN."""
-    sites: Annotated[bool, tyro.conf.FlagCreatePairsOff] = False
+    sites: Annotated[bool, NOT_NEGATABLE] = False
     """Only train two small sites through a relay on this machine's GPUs, and compare the result with the CPU's."""
 
 

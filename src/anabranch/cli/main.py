@@ -33,6 +33,7 @@ from anabranch.utils.launch_info import (
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import escape_unencodable_output, get_timestamp, print_line, silence_stdout, wrap_for_stream
+from anabranch.utils.packages import check_version
 
 REPEAT_SECONDS = 0.5
 COMMANDS = tuple(SUMMARIES)
@@ -54,6 +55,7 @@ STATELESS_COMMANDS = (
 )
 RERUN_HINT = "Stopped immediately. Finished runs are kept. To resume, run the same command with the same --out."
 DATA_COMMANDS = ("train", "simulate", "compare")  # They take a dataset as a positional argument.
+CURRENT_TYRO_COMMANDS = ("plan",)  # Their options use annotations that tyro 0.8 lacks.
 SELF_RESUMING_COMMANDS = ("simulate", "compare", "reproduce")
 
 
@@ -133,6 +135,8 @@ def _run_command(arguments: list[str]) -> int:
         return 0
     if name not in STATELESS_COMMANDS and (undecodable := next((word for word in rest if not _is_unicode(word)), None)):
         raise UsageError(f"{undecodable} is not valid UTF-8, so it cannot be stored with the run. Rename that path.")
+    if name in CURRENT_TYRO_COMMANDS:
+        check_version("tyro", f"`anabranch {name}`")
     # Commands are imported lazily: `-h` and `report` should not wait for torch, `train` should not wait for the
     # plotting libraries, and `doctor` must start even if a dependency is broken.
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main

@@ -22,7 +22,7 @@ from anabranch.training.listing import (
     stat_existing,
 )
 from anabranch.training.measure import UNRELIABLE_MARK
-from anabranch.utils.command_line import parse_options
+from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.formatting import (
     escape_unprintable,
     format_count,
@@ -44,10 +44,10 @@ class Arguments:
 
     folder: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="DIR")]] = "runs"
     """Directory to search for runs."""
-    clean: tyro.conf.FlagCreatePairsOff[bool] = False
+    clean: Annotated[bool, NOT_NEGATABLE] = False
     """Delete the checkpoints of finished runs, and runs that failed before their first checkpoint.
     Lists them and asks for confirmation first."""
-    yes: tyro.conf.FlagCreatePairsOff[bool] = False
+    yes: Annotated[bool, NOT_NEGATABLE] = False
     """Skip the confirmation of --clean."""
 
 

@@ -48,7 +48,9 @@ from anabranch.sites.settings import check_site_options as check_site_options  #
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.notices import notice
+from anabranch.utils.packages import format_upgrade_command
 from anabranch.utils.status import logger
+from anabranch.utils.tensorfile import describe_blocking_write
 
 T = TypeVar("T")
 Export = Callable[[], State]
@@ -60,6 +62,7 @@ _WARN_SECONDS = 60.0
 _STOP_SECONDS = 0.5
 _LAST_STOP_SECONDS = 5.0  # The last rounds are worth finishing.
 _REFRESH_SECONDS = 0.05
+_CHECKPOINT_BYTES_PER_WEIGHT = 12  # a weight and Adam's two moments, in float32
 
 
 class Rejoined(Exception):
@@ -269,6 +272,19 @@ class Membership:
         self.protocol.transfer.max_bytes = max_bytes
         self.protocol.transfer.own_tensors = {} if tensors is None else tensors
         self.protocol.admission.restore(position, base)
+        if not self._has_entered:
+            self._warn_of_blocking_checkpoints(layout)
+
+    def _warn_of_blocking_checkpoints(self, layout: Layout | None) -> None:
+        """Warn if an old safetensors could silence the heartbeat. This also covers the files that a trainer saves."""
+        size = sum(tensor.nbytes for tensor in self.protocol.transfer.own_tensors.values())
+        if layout is not None:  # A user's optimizer has no state yet.
+            size = max(size, _CHECKPOINT_BYTES_PER_WEIGHT * layout.count(layout.whole))
+        if cause := describe_blocking_write(size, self.protocol.client.timeout):
+            self._warn(
+                f"{cause} This site would send no heartbeat meanwhile, and the others would drop it. Run "
+                f"`{format_upgrade_command('safetensors')}`, or raise {HEARTBEAT_SECONDS} at all sites."
+            )
 
     def offer_state(self, saved: Position) -> bool:
         """Return whether to load the state with the identifier `saved`, which is not so if the job is beyond it.
@@ -504,8 +520,8 @@ class Membership:
         has_newcomer, is_saved = self.processes.broadcast(bool(newcomer), self.recovery.is_saved)
         if not has_newcomer:
             return
-        if is_saved and (problem := self.processes.broadcast_text(protocol.admission.check_newcomer(newcomer))):
-            raise UsageError(problem)
+        if is_saved and not self.processes.broadcast(protocol.admission.check_newcomer(newcomer))[0]:
+            return
         began = self._system.now()
         with self.activity.doing("copies its state"):
             state = export()

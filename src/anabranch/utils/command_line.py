@@ -26,6 +26,9 @@ from anabranch.utils.type_hints import split_type
 
 T = TypeVar("T")
 
+NOT_NEGATABLE: Any = getattr(tyro.conf, "FlagCreatePairsOff", "not negatable")
+"""The annotation of a switch without the form --no-NAME. tyro 0.8 lacks its own, but `check_arguments` enforces it."""
+
 _SWITCH_VALUES = ("True", "False", "None")
 _NO_SETTINGS: Any = tyro.conf.arg()
 _SYNONYMS = {
@@ -312,7 +315,7 @@ def _find_options(kind: Any, path: tuple[str, ...]) -> Iterator[CommandOption]:
             next(base for base in kind.__mro__ if field.name in inspect.get_annotations(base)),
             settings,
             is_positional=tyro.conf.Positional in extras,
-            is_negatable=hint is bool and tyro.conf.FlagCreatePairsOff not in extras,
+            is_negatable=hint is bool and NOT_NEGATABLE not in extras,
         )
 
 

@@ -21,6 +21,7 @@ from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import REPORT, TERMINAL, check_process_backends, is_user_terminal
 from anabranch.utils.output import print_error
+from anabranch.utils.packages import is_installed, make_missing_error
 from anabranch.utils.platforms import SIGKILL, SIGUSR1, STOP_SIGNALS, is_root, list_child_commands, signal_group
 
 _RUN_DIRECTORY_SUFFIX = (
@@ -184,8 +185,13 @@ def _run(
 
 
 def find_mpirun() -> str:
-    """Return the mpirun that matches mpi4py's MPI library: this Python environment's, or else the one on the PATH."""
+    """Return the mpirun that matches mpi4py's MPI library: this Python environment's, or else the one on the PATH.
+
+    Raise `UsageError` if there is none, or if its ranks would lack mpi4py.
+    """
     check_process_backends()
+    if not is_installed("mpi4py"):
+        raise make_missing_error("mpi4py")
     bundled = Path(sys.executable).parent / "mpirun"
     path = str(bundled) if bundled.exists() else shutil.which("mpirun") or shutil.which("mpiexec")
     if path is None:
@@ -194,7 +200,7 @@ def find_mpirun() -> str:
 
 
 def has_mpirun() -> bool:
-    """Return whether mpirun is installed in this Python environment or on the PATH."""
+    """Return whether mpi4py is installed, and mpirun is in this Python environment or on the PATH."""
     try:
         return bool(find_mpirun())
     except UsageError:

@@ -16,6 +16,7 @@ from torch import Tensor
 from anabranch.errors import CheckpointError
 from anabranch.utils.copy_on_write import get_address, read_bytes
 from anabranch.utils.files import replacing, storage_error
+from anabranch.utils.packages import find_outdated_version
 from anabranch.utils.platforms import (
     CAN_DELETE_OPEN_FILES,
     IS_LINUX,
@@ -23,6 +24,18 @@ from anabranch.utils.platforms import (
     delete_file,
     reserve_space,
 )
+
+_SLOW_DISK_BYTES_PER_SECOND = 100e6
+
+
+def describe_blocking_write(size: int, seconds: float) -> str:
+    """Return a warning if saving `size` bytes could keep all other threads waiting for `seconds`, or else ""."""
+    if size < seconds * _SLOW_DISK_BYTES_PER_SECOND or not (version := find_outdated_version("safetensors")):
+        return ""
+    return (
+        f"safetensors {version} holds Python's interpreter lock while it writes, which may take more than "
+        f"{seconds:g} s for a checkpoint of about {size / 1e9:,.1f} GB."
+    )
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
@@ -50,7 +63,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
         try:
             safetensors.torch.save_file(cpu_tensors, partial, metadata)
         except safetensors.SafetensorError as error:
-            match = re.search(r"os error (\d+)", str(error))
+            match = re.search(r"(?:os error|Os \{ code:) (\d+)", str(error))  # The second is the form of 0.4.
             code = int(match[1]) if match else errno.EIO
             raise OSError(code, os.strerror(code)) from error
         partial.chmod(mode)  # follow the user's umask: safetensors makes its files private

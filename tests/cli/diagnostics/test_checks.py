@@ -253,6 +253,30 @@ def test_each_diagnostic_check_reports_the_expected_status_message_and_remedy(
     assert {other.name for other in others} <= {"user"}  # The container cases run as root.
 
 
+def test_missing_mpi4py_is_only_a_note_with_the_command_for_a_cluster() -> None:
+    installation = replace(INSTALLATION, packages=PACKAGES | {"mpi4py": None, "lightning": "2.6.6"})
+    facts = replace(HEALTHY, installation=installation, mpi=Mpi(NO_LIBRARY, None, None))
+    [finding] = [each for each in run_checks(facts) if each.state != "ok"]
+    assert (finding.state, finding.text) == ("note", "mpi4py is not installed, so --backend mpi is unavailable")
+    assert "pip install mpi4py" in finding.remedy
+
+
+@pytest.mark.parametrize("is_windows", [False, True])
+@pytest.mark.parametrize(
+    ("other", "state"), [("onnx", "note"), ("lightning", "problem"), ("pytorch-lightning", "problem")]
+)
+def test_mpi4py_without_a_library_is_said_to_break_lightning(
+    other: str, state: str, is_windows: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("anabranch.cli.diagnostics.checks.IS_WINDOWS", is_windows)
+    installation = replace(INSTALLATION, packages=PACKAGES | {other: "2.6.6"})
+    finding = get_finding(replace(HEALTHY, installation=installation, mpi=Mpi(NO_LIBRARY, None, None)), "MPI library")
+    assert finding.state == state
+    assert "mpi4py cannot load a library" in finding.text
+    assert "breaks every Lightning Trainer" in finding.text
+    assert "pip uninstall mpi4py" in finding.remedy
+
+
 def test_matmul_and_numba_checks_are_skipped_when_torch_is_broken() -> None:
     names = {finding.name for finding in run_checks(replace(HEALTHY, torch=replace(TORCH, error="broken")))}
     assert not names & {"products", "bfloat16", "compiled"}

@@ -5,8 +5,10 @@ import os
 from anabranch.errors import MissingPackage, no_mpi_library
 from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.launch_info import count_local_ranks, detach_from_slurm_step
+from anabranch.utils.packages import check_version
 from anabranch.utils.platforms import DEV_SHM
 
+check_version("mpi4py", "MPI")  # Older releases lack the error classes of fault tolerance.
 detach_from_slurm_step()
 
 # Over TCP, Open MPI waits for the receiver to request the body of a large message, and that request queues behind the

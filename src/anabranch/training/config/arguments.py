@@ -40,9 +40,16 @@ from anabranch.training.config.tables import (
     with_model_defaults,
 )
 from anabranch.training.remote_runs import is_backup, open_run
-from anabranch.training.resume import load_run_config
+from anabranch.training.resume import load_run_config, relocate_backups
 from anabranch.training.run_directory import RunDirectory, split_run_step
-from anabranch.utils.command_line import CommandOption, Word, check_arguments, list_options, parse_options
+from anabranch.utils.command_line import (
+    NOT_NEGATABLE,
+    CommandOption,
+    Word,
+    check_arguments,
+    list_options,
+    parse_options,
+)
 from anabranch.utils.files import check_local_path
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.notices import notice
@@ -76,13 +83,13 @@ class TrainArguments(Arguments):
     max_restarts: int = 0
     """Maximum number of automatic restarts from the last checkpoint after a process fails.
     This command must launch the ranks itself, with --backend mpi or torch."""
-    auto_resume: tyro.conf.FlagCreatePairsOff[bool] = False
+    auto_resume: Annotated[bool, NOT_NEGATABLE] = False
     """Resume the run in --out if there is one, otherwise start it.
     Use this for jobs that are requeued with the same command.
     It is implied when torchrun or Slurm restarts the command."""
-    overwrite: tyro.conf.FlagCreatePairsOff[bool] = False
+    overwrite: Annotated[bool, NOT_NEGATABLE] = False
     """Replace the run in --out. Other files in that directory are kept."""
-    wait_for_job: tyro.conf.FlagCreatePairsOff[bool] = False
+    wait_for_job: Annotated[bool, NOT_NEGATABLE] = False
     """As a site, wait until another has defined the job, and never start one. `anabranch join` implies it."""
 
 
@@ -447,7 +454,7 @@ def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
                 config = config.with_options(**{name: earlier[name] for name in _INHERITED_WITH_WEIGHTS})
                 config = config.with_options(tokenizer=source.find_tokenizer(earlier.data.tokenizer))
     if known.resume is not None and (folder := RunDirectory(split_run_step(known.resume)[0])).config.is_file():
-        config = load_run_config(folder)  # The command itself reports a missing run.
+        config = relocate_backups(load_run_config(folder), folder)  # The command itself reports a missing run.
     if known.preset is not None:
         load_preset(known.preset)  # Rejects an unknown name.
         config = apply_tables(config, PRESETS[known.preset.lower()], f"preset {known.preset}")
