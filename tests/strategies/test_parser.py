@@ -25,7 +25,7 @@ from anabranch.training.config.parallel import ParallelOptions, StrategyOptions
 from anabranch.training.config.schema import OPTION_DECLARATIONS
 from anabranch.training.plans import strategy_factory
 from anabranch.utils.command_line import list_options
-from anabranch.utils.fields import DefaultFalse, option
+from anabranch.utils.fields import is_unset_switch, option
 from anabranch.utils.platforms import split_arguments
 
 
@@ -160,7 +160,7 @@ def test_spread_combines_keywords_with_a_text_or_a_class():
 
 @pytest.mark.parametrize("create", [*COMMANDS, *FUNCTIONS, *LOOPS])
 def test_an_unset_switch_differs_from_one_that_is_off(create):
-    assert isinstance(create("allreduce").overlap, DefaultFalse)
+    assert is_unset_switch(create("allreduce").overlap)
     assert create("allreduce --no-overlap").overlap is False
 
 

@@ -87,6 +87,9 @@ class Predictor:
     classifies: bool
     shape: tuple[int, ...] | None = None
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "config", self.config.to_plain())
+
     @classmethod
     @with_default_modes
     def load(cls, folder: str | os.PathLike[str]) -> Self:

@@ -35,7 +35,7 @@ from anabranch.strategies.sync.overlap import resolve_overlap
 from anabranch.strategies.sync.sending import PUSH_HELP, Averager, balance_option, compress_option
 from anabranch.strategies.sync.sharded_update import ShardedUpdate, can_shard
 from anabranch.types import Batch, Step
-from anabranch.utils.fields import DefaultFalse, option
+from anabranch.utils.fields import automatic_switch, option
 
 
 @declared(
@@ -57,9 +57,9 @@ class Allreduce:
     """
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of all workers", flag=None)
-    overlap: bool = option(
-        DefaultFalse(),
+    overlap: bool = automatic_switch(
         "send gradients during the backward pass, to hide part of the communication time",
+        default=False,
         default_text="on for two nodes with one worker each",
     )
     compress: str = compress_option()

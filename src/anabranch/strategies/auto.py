@@ -21,10 +21,10 @@ from anabranch.strategies.runtime.task import Task, name_optimizer
 from anabranch.strategies.sync.carry import Chooser, train_with_carry
 from anabranch.strategies.sync.choice import Choice, Conditions, choose
 from anabranch.strategies.sync.fragments import Fragments, locate_blocks
-from anabranch.strategies.sync.outer import offload_option, should_offload
+from anabranch.strategies.sync.outer import OFFLOAD_HELP, should_offload
 from anabranch.strategies.sync.sending import weight_option
 from anabranch.types import Step
-from anabranch.utils.fields import DefaultFalse, check_ranges, option
+from anabranch.utils.fields import automatic_switch, check_ranges, option
 from anabranch.utils.status import log_wrapped
 
 
@@ -45,7 +45,9 @@ class Auto:
     outer_learning_rate: float | None = _chosen_option("learning rate applied to the averaged update", above=0)
     outer_momentum: float | None = _chosen_option("momentum of the averaged updates", least=0, below=1)
     weight_by_examples: bool = weight_option()
-    offload: bool = offload_option(DefaultFalse(), "on for a site whose GPU is short of memory")
+    offload: bool = automatic_switch(
+        OFFLOAD_HELP, default=False, default_text="on for a site whose GPU is short of memory"
+    )
 
     def __post_init__(self) -> None:
         check_ranges(self)

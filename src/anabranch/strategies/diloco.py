@@ -28,10 +28,10 @@ from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.registry.declaration import Exchange, declared, describe_rounds
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.outer import (
+    OFFLOAD_HELP,
     check_outer_optimizer,
     make_outer_rule,
     momentum_option,
-    offload_option,
     outer_optimizer_option,
     rate_option,
     train_in_rounds,
@@ -68,7 +68,7 @@ class DiLoCo:
     compress: str = compress_option()
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
-    offload: bool = offload_option(False, "off")
+    offload: bool = option(False, OFFLOAD_HELP, default_text="off")
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -43,13 +43,13 @@ from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import Scope
 from anabranch.strategies.sync.fragments import Fragments, delay_option, fragments_option, locate_blocks
 from anabranch.strategies.sync.outer import (
+    OFFLOAD_HELP,
     check_outer_optimizer,
     copy_weights,
     iter_on_device,
     make_outer_optimizer,
     make_outer_rule,
     momentum_option,
-    offload_option,
     outer_optimizer_option,
     preview_outer_step,
     rate_option,
@@ -58,7 +58,7 @@ from anabranch.strategies.sync.outer import (
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import compress_option, compute_example_weight, weight_option
 from anabranch.types import Step
-from anabranch.utils.fields import DefaultTrue, check_ranges, option
+from anabranch.utils.fields import automatic_switch, check_ranges, option
 from anabranch.utils.offload import MIN_OFFLOADED_BYTES, OffloadFile
 
 # Identity tells these defaults from a caller's equal numbers. Python may share a literal, but not a parsed float.
@@ -94,7 +94,7 @@ class StreamingDiLoCo:
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
-    offload: bool = offload_option(DefaultTrue(), "on (CPU) or off (GPU)")
+    offload: bool = automatic_switch(OFFLOAD_HELP, default=True, default_text="on (CPU) or off (GPU)")
     carry: bool = option(
         False, "keep all progress made during the delay, in place of mixing; the default delay is then 1"
     )

@@ -34,6 +34,7 @@ from anabranch.utils.formatting import (
     shell_quote,
     wrap_lines,
 )
+from anabranch.utils.plain_values import to_plain
 from anabranch.utils.platforms import delete_file
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
@@ -92,7 +93,7 @@ def write_results(
         "not_used": list(preparation.notes) if preparation else [],
         "class_names": list(preparation.class_names) if preparation else [],
         "model": config.model.model,
-        "strategy": config.parallel.strategy,
+        "strategy": to_plain(config.parallel.strategy),
         "finetune_strategy": config.finetuning.finetune_strategy,
         "every": config.parallel.every,
         "compress": config.parallel.explicit_strategy_options().get("compress"),
@@ -104,7 +105,7 @@ def write_results(
         "world": config.parallel.world,
         **({"processes": config.parallel.processes} if config.parallel.processes else {}),
         **({"site": config.parallel.site} if config.parallel.site else {}),
-        "seed": config.training.seed,
+        "seed": to_plain(config.training.seed),
         "dtype": config.training.dtype,
         "threads": torch.get_num_threads(),
         "tasks": [task | {"seconds": round(task["seconds"], 6)} for task in tasks],

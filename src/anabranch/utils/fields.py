@@ -4,7 +4,7 @@ The command line, `config.toml`, validation and the documentation are all derive
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import Field, dataclass, field, fields, replace
+from dataclasses import Field, dataclass, field, fields, is_dataclass, replace
 from math import inf
 from typing import Any
 
@@ -17,7 +17,8 @@ _KEY = "option"  # in a field's metadata
 class DefaultFloat(float):
     """A float subclass for default values, which distinguishes them from values that the user set.
 
-    Anabranch may adjust an option that was left at its default.
+    Anabranch may adjust an option that was left at its default. Such markers are only for a run's configuration while
+    it is resolved, and for the defaults of parameters. Pass a value through `to_plain` before a user can see it.
     """
 
 
@@ -31,22 +32,20 @@ class DefaultStr(str):
     __slots__ = ()
 
 
-class DefaultFalse(int):
-    """The default of a switch that Anabranch sets by itself, unless the user has. It acts and prints like False."""
+class DefaultFalse(int):  # deprecated
+    """The name under which pickles up to release 0.6 hold an unset switch. It loads as a plain 0."""
 
-    def __repr__(self) -> str:
-        return "False"
+    def __new__(cls, *_: object) -> Any:
+        """Return the value of an unset `automatic_switch` that counts as off."""
+        return 0
 
 
-class DefaultTrue(int):
-    """The default of a switch that is on only where it suits, unless the user has set it. It prints like True."""
+class DefaultTrue(int):  # deprecated
+    """The name under which pickles up to release 0.6 hold an unset switch. It loads as a plain 1."""
 
-    def __new__(cls, *_: object) -> "DefaultTrue":
-        """Return a value that acts like True."""
-        return super().__new__(cls, 1)
-
-    def __repr__(self) -> str:
-        return "True"
+    def __new__(cls, *_: object) -> Any:
+        """Return the value of an unset `automatic_switch` that counts as on."""
+        return 1
 
 
 Usual = DefaultFloat  # deprecated
@@ -97,6 +96,7 @@ class Option:
     timing: bool = False
     name: str = ""
     default: Any = None
+    is_automatic: bool = False
 
 
 def option(
@@ -146,6 +146,31 @@ def option(
         help, flag, default_text, paper, metavar, bounds, reason, tuple(needs), resumable or timing, local, timing
     )
     return field(default=default, metadata={_KEY: declaration})
+
+
+def automatic_switch(help: str, *, default: bool, default_text: str) -> Any:
+    """Declare a switch that Anabranch sets by itself, unless the user passes True or False.
+
+    While it is unset, its value is the integer that equals `default`. A third state must be in the value itself to
+    survive `dataclasses.replace`, and a class of ours there would keep other programs from loading saved options.
+    """
+    declaration = Option(help, default_text=default_text, is_automatic=True)
+    return field(default=int(default), metadata={_KEY: declaration})
+
+
+def is_unset_switch(value: object, *, default: bool = False) -> bool:
+    """Return whether `value` is that of an `automatic_switch` with this `default` that the user has not set."""
+    return isinstance(value, int) and not isinstance(value, bool) and value == default
+
+
+def find_unset_switches(record: Any) -> dict[str, bool]:
+    """Return the automatic switches of the object `record` that are unset, each with the Boolean that it equals.
+
+    Stored labels and checksums, and the settings that sites compare, spell these switches as Booleans.
+    """
+    declarations = options_of(type(record)) if is_dataclass(record) and not isinstance(record, type) else ()
+    defaults = {each.name: bool(each.default) for each in declarations if each.is_automatic}
+    return {name: x for name, x in defaults.items() if is_unset_switch(getattr(record, name), default=x)}
 
 
 def options_of(cls: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
@@ -205,7 +230,9 @@ def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
         return declaration
     base_fields = (vars(base).get("__dataclass_fields__", {}).get(member.name) for base in cls.__mro__)
     inherited = next((f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata), None)
-    return replace(inherited, default_text="") if inherited else None
+    if inherited is None:
+        return None
+    return replace(inherited, default_text="", is_automatic=inherited.is_automatic and type(member.default) is int)
 
 
 def _bind(declaration: Option, member: Field[Any]) -> Option:

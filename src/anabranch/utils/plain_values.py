@@ -1,7 +1,4 @@
-"""Support of `torch.load` and `yaml.safe_dump` for the values that mark an option as unset.
-
-A switch has three states, and `bool` has two, so these markers cannot all be plain values.
-"""
+"""Conversion of the values that mark an option as unset, and support of `torch.load` and `yaml.safe_dump` for them."""
 
 import importlib
 from collections.abc import Callable
@@ -11,24 +8,22 @@ import torch
 
 from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue
 
-_PLAIN_TYPES: dict[type, type] = {
-    DefaultFloat: float,
-    DefaultInt: int,
-    DefaultStr: str,
-    DefaultFalse: bool,
-    DefaultTrue: bool,
-}
+_MARKERS = (DefaultFloat, DefaultInt, DefaultStr)
 
 
 def to_plain(value: Any) -> Any:
-    """Return `value` as a plain one, if it is a marker."""
-    return _PLAIN_TYPES[type(value)](value) if type(value) in _PLAIN_TYPES else value
+    """Return `value` as a built-in number or string, if its class is a subclass of one that Anabranch defines."""
+    if type(value).__module__.startswith("anabranch."):
+        for kind in (int, float, str):
+            if isinstance(value, kind):
+                return kind(value)
+    return value
 
 
 def register_default_values() -> None:
-    """Let `torch.load` read the markers, and `yaml.safe_dump` write them as plain values."""
-    torch.serialization.add_safe_globals(list(_PLAIN_TYPES))
-    for kind in _PLAIN_TYPES:
+    """Let `torch.load` read the markers in files of earlier releases, and `yaml.safe_dump` write them plainly."""
+    torch.serialization.add_safe_globals([*_MARKERS, DefaultFalse, DefaultTrue])
+    for kind in _MARKERS:
         represent_in_yaml(kind, to_plain, "SafeRepresenter", "SafeDumper")
 
 

@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from anabranch.utils.fields import find_unset_switches
+
 _MAX_DEPTH = 4  # Further references lead into the state of libraries, which changes from process to process.
 _LIBRARIES = (*site.getsitepackages(), site.getusersitepackages())
 _PLAIN = (str, bytes, int, float, complex, type(None), Enum, np.generic, torch.dtype, range)
@@ -82,7 +84,8 @@ def _list_members(value: Any) -> list[Any]:
 
 
 def _get_attributes(value: object) -> dict[str, Any]:
-    return {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    attributes = {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    return attributes | find_unset_switches(value)
 
 
 def _walk_array(array: Tensor | np.ndarray[Any, Any]) -> Iterator[str | memoryview]:

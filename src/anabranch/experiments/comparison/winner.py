@@ -14,14 +14,15 @@ from anabranch.optim.settings import BETA_2, DECAYING, MUON_MOMENTUM
 from anabranch.strategies.registry.declaration import rule_of
 from anabranch.strategies.registry.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
-from anabranch.training.config.parallel import expand_custom_options
+from anabranch.training.config.parallel import AUTOMATIC_SWITCHES, expand_custom_options
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, Config
 from anabranch.training.outer_settings import OUTER_OPTIONS
 from anabranch.training.run import ResolvedRun
-from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue
+from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr, is_unset_switch
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name, to_standard_value
+from anabranch.utils.plain_values import to_plain
 from anabranch.utils.platforms import quote_argument
 from anabranch.utils.status import hiding_status
 
@@ -35,7 +36,7 @@ _LEFT_OUT = frozenset(("model", "strategy", *_DATA, *_EXAMPLES, *_LENGTH, *_OUTP
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps")
 _RULE = frozenset(field.name for field in dataclasses.fields(DEFAULT_RULE)) - {"steps"} | {"optimizer", "beta2"}
-_UNSET = (DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, DefaultTrue)
+_UNSET = (DefaultFloat, DefaultInt, DefaultStr)
 
 
 def find_fit_arguments(setup: Setup, rates: Mapping[str, float] | None) -> dict[str, dict[str, Any]]:
@@ -99,9 +100,9 @@ def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) 
     options = {}
     for name in (name for name in GROUP_OF if name not in _LEFT_OUT):
         value = (run.config if name in strategy_options | hyperparameters else requested)[name]
-        is_set = isinstance(general[name], _UNSET) and not isinstance(value, _UNSET)
+        is_set = _is_unset(name, general[name]) and not _is_unset(name, value)
         if value is not None and (is_set or value != general[name] or value != of_model[name]):
-            options[name] = value
+            options[name] = to_plain(value)
     unused = set[str]()
     if not candidate.tuned:
         unused = {name for name, option in OPTION_DECLARATIONS.items() if "optimizer" in option.needs} - {"accumulate"}
@@ -111,6 +112,10 @@ def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) 
         unused = {"momentum"}
     used = {name: value for name, value in expand_custom_options(options).items() if name not in unused}
     return {"workers": run.workers} | used
+
+
+def _is_unset(name: str, value: object) -> bool:
+    return is_unset_switch(value) if name in AUTOMATIC_SWITCHES else isinstance(value, _UNSET)
 
 
 def _to_fit_arguments(

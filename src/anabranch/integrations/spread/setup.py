@@ -21,7 +21,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, capabilities_of
 from anabranch.strategies.sync.outer import should_offload
 from anabranch.strategies.sync.overlap import does_overlap_pay
-from anabranch.utils.fields import DefaultFalse
+from anabranch.utils.fields import is_unset_switch
 from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import to_local
 
@@ -135,7 +135,7 @@ def take_over_overlap(
     early = None
     if catalogue.name_of(strategy) == "allreduce" and is_stateless(strategy) and not flat.is_sharded:
         strategy = replace(options, overlap=False)
-        is_default = isinstance(options.overlap, DefaultFalse)
+        is_default = is_unset_switch(options.overlap)
         if comm.size > 1 and (does_overlap_pay(flat.weights, comm) if is_default else options.overlap):
             from anabranch.integrations.spread.early_mean import EarlyMean
 

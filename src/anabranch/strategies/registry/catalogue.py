@@ -24,7 +24,7 @@ from anabranch.strategies.registry.declaration import (
     hosting_of,
     rule_of,
 )
-from anabranch.utils.fields import to_stored_options
+from anabranch.utils.fields import is_unset_switch, options_of, to_stored_options
 from anabranch.utils.imports import ImportOption, import_callable, is_import_path, wrap_user_exception
 from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_value
 
@@ -240,6 +240,9 @@ def _to_arguments(capabilities: Capabilities, options: Mapping[str, Any], name: 
         if (other := flags.setdefault(capabilities.takes[option], option)) != option:
             raise UsageError(f"{flag(other)} and {flag(option)} set the same field of {name}. Remove one of them.")
     arguments = {parameter: options[option] for parameter, option in flags.items()}
+    for switch in capabilities.automatic_switches:
+        if is_unset_switch(arguments.get(switch)):  # A 0 that is passed by name turns the switch off.
+            arguments[switch] = False
     for field in capabilities.custom_fields:
         if (parameter := field.option.name) in arguments:
             arguments[parameter] = field.convert(arguments[parameter], flags[parameter])
@@ -273,7 +276,10 @@ def format_strategy(strategy: object) -> str:
     if not dataclasses.is_dataclass(strategy):
         return name
     fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
-    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
+    # Labels are stored, and have never named an automatic switch that is set to the Boolean of its default.
+    switches = (each for each in options_of(type(strategy)) if each.is_automatic)
+    omitted = {"rule", *(each.name for each in switches if getattr(strategy, each.name) is bool(each.default))}
+    settings = [f"{field}={text}" for field, text, default in fields if field not in omitted and text != default]
     if isinstance(rule, Rule) and rule.schedule != "constant":
         settings.append(f"rule.epochs={rule.epochs}")
     if isinstance(rule, Rule) and rule.is_per_update:

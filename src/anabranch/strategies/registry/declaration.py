@@ -335,6 +335,11 @@ class Capabilities:
         """The defaults of a built-in strategy's options, by field name. Empty for a user's strategy."""
         return {option.name: option.default for option in options_of(self.kind)} if self.kind else {}
 
+    @property
+    def automatic_switches(self) -> list[str]:
+        """The fields of a built-in strategy that it sets by itself, unless they are True or False."""
+        return [option.name for option in options_of(self.kind) if option.is_automatic] if self.kind else []
+
     def make(self, rule: Rule, **options: Any) -> Strategy:
         """Instantiate this built-in strategy with the optimizer settings `rule` and the given keyword options."""
         if self.kind is None:

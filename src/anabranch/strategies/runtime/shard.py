@@ -22,6 +22,7 @@ from anabranch.data.wrapped_rows import (
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
+from anabranch.utils.plain_values import to_plain
 
 if TYPE_CHECKING:
     from anabranch.strategies.runtime.batch_share import BatchShare
@@ -125,6 +126,9 @@ class Shard:
     microbatches: int = 1
     step_offset: int = 0
     share: "BatchShare | None" = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "seed", to_plain(self.seed))  # A user's strategy may save it.
 
     @classmethod
     def with_servers(

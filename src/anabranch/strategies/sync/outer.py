@@ -29,8 +29,13 @@ from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.strategies.sync.sending import Averager, check_not_model_parallel
 from anabranch.types import Step
-from anabranch.utils.fields import DefaultFalse, option
+from anabranch.utils.fields import is_unset_switch, option
 from anabranch.utils.pieces import iter_slices
+
+OFFLOAD_HELP = (
+    "save memory by keeping the outer state in pinned host memory on a GPU, or with streaming-diloco on the CPU in "
+    "temporary files if the model has 32 MB or more"
+)
 
 _TRAINING_COPIES = 3  # of the weights: a gradient, and the two moments of Adam
 _STATE_COPIES = 5
@@ -146,23 +151,13 @@ def train_in_rounds(
     rounds.end()
 
 
-def offload_option(default: int, default_text: str) -> Any:
-    """Return the dataclass field for a strategy's `offload` option."""
-    return option(
-        default,
-        "save memory by keeping the outer state in pinned host memory on a GPU, or with streaming-diloco on the CPU in "
-        "temporary files if the model has 32 MB or more",
-        default_text=default_text,
-    )
-
-
 def should_offload(option: int, weights: Sequence[Tensor]) -> bool:
     """Return whether a site of `auto` keeps its state for these `weights` on the host. `option` is the user's choice.
 
     The memory of the activations is not known yet, so the state may take only a small share of what is left for them.
     """
     device = weights[0].device
-    if not isinstance(option, DefaultFalse) or device.type != "cuda":
+    if not is_unset_switch(option) or device.type != "cuda":
         return bool(option)
     free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     left = free - _TRAINING_COPIES * sum(x.nbytes for x in weights)

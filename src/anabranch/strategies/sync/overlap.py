@@ -10,11 +10,11 @@ from anabranch.comm.compression.mean import BUCKET
 from anabranch.comm.compression.pair_mean import can_average_in_pair
 from anabranch.comm.nodes import get_node_id
 from anabranch.objectives import Objective, Wrapped
-from anabranch.utils.fields import DefaultFalse
+from anabranch.utils.fields import is_unset_switch
 
 
 def resolve_overlap(
-    overlap: bool | DefaultFalse, objective: Objective, comm: Communicator, compress: str, *, possible: bool = True
+    overlap: bool, objective: Objective, comm: Communicator, compress: str, *, possible: bool = True
 ) -> bool:
     """Return `overlap` if the user has set it, and otherwise whether overlapping saves time. Collective.
 
@@ -28,7 +28,7 @@ def resolve_overlap(
         compress: Name of the codec.
         possible: Whether the strategy's other options allow overlapping.
     """
-    if not isinstance(overlap, DefaultFalse):
+    if not is_unset_switch(overlap):
         return overlap
     return possible and _has_backward_pass(objective) and does_overlap_pay(objective.weights, comm, compress)
 

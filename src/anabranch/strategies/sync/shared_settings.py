@@ -14,7 +14,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.sync.model_meaning import is_divided_by_rows, list_parameters
 from anabranch.strategies.sync.site_statistics import list_statistics
-from anabranch.utils.fields import DefaultFalse
+from anabranch.utils.fields import find_unset_switches
 from anabranch.utils.option_names import to_standard_name
 
 
@@ -67,9 +67,11 @@ def describe_strategy(
         raise UsageError(f"Through a relay, allreduce sends after the backward pass. Remove {flag('overlap')}.")
     if is_elastic and parse_powersgd_rank(exchange.codec):
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
-    values = {f.name: getattr(strategy, f.name) for f in fields(strategy) if f.name not in ("rule", "offload")}
+    values = {f.name: getattr(strategy, f.name) for f in fields(strategy)} | find_unset_switches(strategy)
     options = {
-        to_standard_name(key): "a function" if callable(x) else str(x).removesuffix(".0") for key, x in values.items()
+        to_standard_name(key): "a function" if callable(x) else str(x).removesuffix(".0")
+        for key, x in values.items()
+        if key not in ("rule", "offload")
     }
     return {"the strategy": str(catalogue.name_of(strategy))} | options
 
@@ -77,11 +79,12 @@ def describe_strategy(
 def list_strategy_values(strategy: Any) -> dict[str, Scalar]:
     """Return the name and the options of a built-in `strategy`, as a job's definition has them."""
     name = str(catalogue.name_of(strategy))
-    values = {option: getattr(strategy, field) for option, field in catalogue.find(name).takes.items()}
+    takes, unset = catalogue.find(name).takes, find_unset_switches(strategy)
+    values = {option: getattr(strategy, field) for option, field in takes.items() if field not in unset}
     values.pop("offload", None)  # It suits each site's memory.
     values = {option: x.item() if isinstance(x, np.generic) else x for option, x in values.items()}
     plain = {option: x for option, x in values.items() if isinstance(x, str | int | float)}
-    return {"strategy": name, **{option: x for option, x in plain.items() if not isinstance(x, DefaultFalse)}}
+    return {"strategy": name, **plain}
 
 
 def needs_equal_sites(strategy: Any, module: torch.nn.Module, coordinator: object = None) -> bool:

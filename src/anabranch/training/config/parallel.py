@@ -21,7 +21,7 @@ from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.registry.catalogue import CATALOGUE, find
 from anabranch.strategies.registry.declaration import AUTO, Capabilities
 from anabranch.strategies.registry.parser import choose_hosting, needs_server_ranks
-from anabranch.utils.fields import DefaultFalse, DefaultStr, Option, option, options_of
+from anabranch.utils.fields import DefaultStr, Option, is_unset_switch, option, options_of
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.option_names import (
     STANDARD_NAMES,
@@ -67,8 +67,7 @@ def _make_field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[
     options = {name: declaration for name, (declaration, _) in declared.items()}
     help_text, types = flag_help(options), list(dict.fromkeys(kind for _, kind in declared.values()))
     if types == [bool] and not any(declaration.default for declaration in options.values()):
-        is_automatic = any(isinstance(declaration.default, DefaultFalse) for declaration in options.values())
-        default = DefaultFalse() if is_automatic else False
+        default = next((declaration.default for declaration in options.values() if declaration.is_automatic), False)
         return flag, Annotated[bool, tyro.conf.arg(help=help_text)], field(default=default)
     kind = reduce(or_, types) | None
     metavar = next(
@@ -307,6 +306,10 @@ class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of t
         declared = fields(StrategyOptions)  # type: ignore[arg-type] # It is a dataclass at run time.
         built_in = {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}
         return built_in | dict(self.custom_options or ())
+
+
+AUTOMATIC_SWITCHES = frozenset(name for name, _, each in strategy_fields() if is_unset_switch(each.default))
+"""The strategy options for which False differs from the default, although both are equal."""
 
 
 def expand_custom_options(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -125,7 +125,7 @@ class PhaseOptions:
         momentum, early = _require_resolved(self.momentum), _require_resolved(self.early_momentum)
         has_steps = self.max_steps is not None or self.warm_up_steps
         return Rule(
-            self.optimizer,
+            to_plain(self.optimizer),
             to_plain(self.learning_rate),
             momentum,
             early,
@@ -157,8 +157,8 @@ class PhaseOptions:
                 "conflicting options."
             )
         if self.max_steps is None and self.eval_every is None and not self.warm_up_steps:
-            return self._make_criterion(self.epochs)
-        return BySteps(self._make_criterion(sys.maxsize), self.epoch_limit, self.max_steps, self.eval_every)
+            return self._make_criterion(to_plain(self.epochs))
+        return BySteps(self._make_criterion(sys.maxsize), to_plain(self.epoch_limit), self.max_steps, self.eval_every)
 
     def _count_in_steps(self, epoch_steps: int) -> "PhaseOptions":
         """Return a copy whose length and warm-up are the steps of as many epochs of another site."""

@@ -30,7 +30,7 @@ from anabranch.strategies.registry.declaration import Capabilities
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
-from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, option, options_of
+from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr, option, options_of
 from anabranch.utils.formatting import split_names
 from anabranch.utils.plain_values import to_plain
 from anabranch.utils.portable import find_portable
@@ -462,6 +462,10 @@ class Config:
         changes = {group: replace(getattr(self, group), **table) for group, table in group_options(options).items()}
         return replace(self, **changes)
 
+    def to_plain(self) -> Self:
+        """Return a copy for users to read, whose values no longer tell whether they were set."""
+        return self.with_options(**{name: to_plain(self[name]) for name in GROUP_OF})
+
     @cached_property
     def layout(self) -> RankLayout:
         """The number and roles of the run's ranks."""
@@ -509,7 +513,7 @@ class Config:
             if name not in excluded
         }
         for name, field_name in capabilities.takes.items():  # False is otherwise the same as not set
-            if isinstance(capabilities.defaults.get(field_name), DefaultFalse) and self[name] is False:
+            if field_name in capabilities.automatic_switches and self[name] is False:
                 values[name] = False
         return Options(**values, hosting=self.layout.hosting if capabilities.hosted else None)
 

@@ -8,8 +8,9 @@ from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, unknown_name
 from anabranch.sites import is_relay_address
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
+from anabranch.training.config.parallel import AUTOMATIC_SWITCHES
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
-from anabranch.utils.fields import DefaultFalse, to_stored_options
+from anabranch.utils.fields import is_unset_switch, to_stored_options
 from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
 CUSTOM_TABLE = "strategy_options"
@@ -164,7 +165,9 @@ def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
     if isinstance(config.training.optimizer, ReplacedOptimizer):
         tables["training"]["optimizer"] = OPTIMIZER_FUNCTION
     # A stored false would turn off a switch that is automatic.
-    tables["parallel"] = {name: x for name, x in tables["parallel"].items() if not isinstance(x, DefaultFalse)}
+    for name in AUTOMATIC_SWITCHES:
+        if is_unset_switch(tables["parallel"][name]):
+            del tables["parallel"][name]
     custom = tables["parallel"].pop("custom_options", None)
     return tables | ({CUSTOM_TABLE: dict(custom)} if custom else {})
 
