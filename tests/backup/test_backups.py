@@ -339,11 +339,11 @@ def test_sites_of_two_jobs_neither_share_an_address_nor_are_compared():
         check_one_job(Bucket("bucket").list_sites())
 
 
-def test_repository_is_refused(monkeypatch):
+def test_repository_is_accepted_with_a_notice(monkeypatch):
     pytest.importorskip("huggingface_hub")
     monkeypatch.setattr(Bucket, "_connect", lambda _: (LocalFileSystem(auto_mkdir=True), "bucket"))  # not the hub
     check_address(None, "run", "hf://buckets/user/job")
-    with pytest.raises(UsageError, match="is a repository"):
+    with pytest.warns(UserWarning, match="is a repository.*limits the commits"):
         check_address(None, "run", "hf://user/model")
 
 

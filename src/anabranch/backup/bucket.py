@@ -73,6 +73,11 @@ def is_object_store(url: str) -> bool:
     return get_protocol(url) in _OBJECT_STORES
 
 
+def is_repository(url: str) -> bool:
+    """Return whether `url` is in a repository on the Hugging Face hub, where each write and deletion is a commit."""
+    return get_protocol(url) == "hf" and not url.startswith("hf://buckets/")
+
+
 def make_absolute(url: str) -> str:
     """Return an address for the place at `url` that does not depend on the working directory."""
     check_address(url)
@@ -285,7 +290,8 @@ class Bucket:
                     (self._system.rmdir if is_folder else self._system.rm_file)(path)
 
     def _make_parent(self, path: str) -> None:
-        if not is_object_store(self.url):  # There, this would create a bucket with a mistyped name.
+        # In an object store, this would create a bucket with a mistyped name.
+        if is_repository(self.url) or not is_object_store(self.url):
             self._system.makedirs(path.rpartition("/")[0], exist_ok=True)
 
     @contextmanager

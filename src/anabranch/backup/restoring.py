@@ -7,10 +7,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from anabranch.backup.bucket import Bucket, get_protocol
+from anabranch.backup.bucket import Bucket, is_repository
 from anabranch.backup.manifest import DamagedBackup, Manifest, Record, read_record
 from anabranch.backup.owners import check_current, check_outside, check_unmixed
-from anabranch.errors import CheckpointError, StorageError, UsageError, flag
+from anabranch.errors import CheckpointError, StorageError, flag
 from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.formatting import format_bytes
 from anabranch.utils.launch_info import get_launcher_rank
@@ -38,8 +38,7 @@ def opening_backups(url: str, site: str | None, directory: Path, *, has_state: b
     if get_launcher_rank():
         yield bucket
         return
-    is_repository = get_protocol(url) == "hf" and not url.startswith("hf://buckets/")
-    failure = None if is_repository else _probe(bucket)
+    failure = _probe(bucket)
     record = read_record(directory)
     check_unmixed(address, site, record.run)
     if has_state:
@@ -47,12 +46,13 @@ def opening_backups(url: str, site: str | None, directory: Path, *, has_state: b
         check_current(bucket, listing, record, directory)
         if record.is_writer and record.number and not listing.manifests:
             notice(f"This run has begun backups before, but {bucket.url} has none. The next ones go there.")
-    yield bucket
-    if is_repository:
-        raise UsageError(
-            f"{url} is a repository, where each backup would take over a dozen commits and soon reach their limit. "
-            f"Pass a bucket or a directory as {flag('backup')}."
+    if is_repository(url):
+        notice(
+            f"{url} is a repository, where each backup takes over a dozen commits and deleted ones stay in the "
+            "history. The hub limits the commits per hour and the storage, so uploads may fail. Let each site save "
+            f"rarely, as with {flag('checkpoint_seconds', 1800)}, or pass a bucket or a directory as {flag('backup')}."
         )
+    yield bucket
     if failure:
         notice(f"{failure} The backups there can be read, and new ones are tried while training continues.")
 
