@@ -306,6 +306,56 @@ def test_first_site_that_has_trained_alone_hands_over_half_and_resumes_so(relay,
     assert len(set(list_examples(sites.values(), 123))) == len(list_examples(sites.values(), 123)) == 20
 
 
+@pytest.mark.parametrize(
+    "later",
+    [{}, {"max_steps": 12}, {"max_steps": 12, "batch_size": 20, "accumulate": 2}, None],
+    ids=["adopts", "extends", "repeats", "new"],
+)
+def test_new_accumulation_at_a_resume_changes_the_batch_of_the_job(later, relay, tmp_path):
+    recipe = RECIPE | {"batch_size": 20, "max_steps": 4, "min_sites": 2, "out": tmp_path / "a"}
+    first = finish(start_job(relay, {"a": Site(), "b": Site()}, recipe, None, out=tmp_path / "b"))
+    changed = recipe | {"resume": True, "max_steps": 12, "accumulate": 2}
+    options = {} if later is None else {"resume": True, "out": tmp_path / "b", **later}
+    sites = finish(start_job(relay, {"a": Site(), "b": Site()}, changed, None, **options))
+    assert [len(set(list_examples(sites, step))) for step in range(7, 12)] == [40] * 5
+    assert sorted(x for step in range(7, 12) for x in list_examples(sites, step)) == list(range(200))
+    assert len(list_examples(first, 3)) == 20
+
+
+def test_job_that_counts_in_epochs_takes_a_new_accumulation(relay, tmp_path):
+    recipe = RECIPE | {"batch_size": 20, "max_steps": None, "epochs": 1, "min_sites": 2, "out": tmp_path / "a"}
+    finish(start_job(relay, {"a": Site(), "b": Site()}, recipe, None, out=tmp_path / "b"))
+    changed = recipe | {"resume": True, "epochs": 3, "accumulate": 2}
+    sites = finish(start_job(relay, {"a": Site(), "b": Site()}, changed, None, resume=True, out=tmp_path / "b"))
+    steps = sites[0].examples
+    assert sorted(x for step in steps for x in list_examples(sites, step)) == sorted([*range(200)] * 2)
+    assert len(steps) == 10
+
+
+def test_batch_size_alone_at_a_resume_is_a_limit_and_says_so(relay, tmp_path):
+    recipe = RECIPE | {"batch_size": 20, "max_steps": 4, "out": tmp_path / "a"}
+    Site().fit(relay, "a", split_batches=True, **recipe)
+    with pytest.warns(UserWarning, match="only limits what this site computes at once"):
+        a = Site().fit(relay, "a", **recipe | {"resume": True, "max_steps": 8, "batch_size": 5})
+    assert (len(a.examples[7]), max(a.sizes)) == (20, 5)
+
+
+def test_accumulation_of_a_third_site_never_changes_the_batch_of_the_job(relay, tmp_path):
+    recipe = RECIPE | {"batch_size": 20, "max_steps": 4, "min_sites": 3, "out": tmp_path / "a"}
+
+    def run(**changes):
+        futures = start_job(relay, {"a": Site(), "b": Site()}, recipe | changes, None, out=tmp_path / "b", **changes)
+        with relay.watch() as hub:
+            wait_until(lambda: hub.job.splits)
+        Site().fit(relay, "c", dtype="float64", accumulate=3, out=tmp_path / "c", **changes)
+        finish(futures)
+        assert RunDirectory(tmp_path / "c").read_config()["accumulate"] == 1
+
+    with pytest.warns(UserWarning, match="accumulate=3 has no effect"):
+        run()
+    run(resume=True, max_steps=8)
+
+
 def test_stored_job_keeps_adding(relay, tmp_path):
     recipe = RECIPE | {"out": tmp_path / "a", "max_steps": 4}
     Site().fit(relay, "a", **recipe)

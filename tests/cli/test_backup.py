@@ -120,6 +120,47 @@ def test_resume_from_another_folder_keeps_the_address(is_stored_as_typed, monkey
     assert not list(Path().iterdir())
 
 
+@pytest.mark.parametrize("command", ["train --resume runs/a", f"{TRAIN} --out runs/a --auto-resume", "fit"])
+def test_backup_that_has_moved_with_its_run_is_found(command, monkeypatch, tmp_path, capsys):
+    def fit(**options):
+        anabranch.fit("mlp:64-16-10", "digits", out="runs/a", progress=False, **options)
+
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    if command == "fit":
+        fit(max_steps=30, backup="disk/job")
+    else:
+        assert run(f"{TRAIN} --out runs/a --backup disk/job") == 0
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.chdir(Path("project").rename("moved"))
+    if command == "fit":
+        with pytest.warns(UserWarning, match="no longer has the backups"):
+            fit(max_steps=40, resume=True)
+    else:
+        assert run(f"{command} --max-steps 40") == 0
+        assert "no longer has the backups" in " ".join(capsys.readouterr().err.split())
+    assert Bucket("disk/job/run").read_last_upload().step == 40
+    assert RunDirectory(Path("runs/a")).read_config().run.backup == str(tmp_path / "moved/disk/job")
+    assert not (tmp_path / "project").exists()
+
+
+def test_copied_run_keeps_its_address_and_names_the_copy_of_its_backup(tmp_path, capsys):
+    assert run(f"{TRAIN} --out project/run --backup project/disk") == 0
+    shutil.copytree("project", "copy")
+    assert run("train --resume copy/run --max-steps 40") == 0
+    assert f"pass --backup {tmp_path / 'copy/disk'}" in " ".join(capsys.readouterr().err.split())
+    assert [Bucket(f"{name}/disk/run").read_last_upload().step for name in ("project", "copy")] == [40, 30]
+
+
+def test_moved_run_ignores_a_folder_with_the_backups_of_another_run():
+    for name in ("project", "other"):
+        assert run(f"{TRAIN} --out {name}/run --backup {name}/disk") == 0
+    Path("project/run").rename("other/moved")
+    shutil.rmtree("project/disk")
+    assert run("train --resume other/moved --max-steps 40") == 0
+    assert [Bucket(f"{name}/disk/run").read_last_upload().step for name in ("project", "other")] == [40, 30]
+
+
 def test_repeated_call_says_that_it_trains_nothing(capsys):
     for says_so in (False, True):
         anabranch.fit("mlp", "digits", epochs=1, out="run", backup="bucket")

@@ -40,17 +40,47 @@ def lose_east_and_coordinator(job):
         Path(f"{name}.log").write_text("")
 
 
-@pytest.mark.parametrize("first", ["east", "west"])
-def test_earlier_checkpoint_is_refused_if_a_site_now_has_other_data(first, job):
+def test_earlier_checkpoint_is_refused_if_a_site_now_has_other_data(job):
     lose_east_and_coordinator(job)
     write_data("new.npz", 1)
-    starts = {"east": lambda: job.train(f"new.npz {ENDLESS}"), "west": lambda: job.join("old.npz")}
-    sites = {first: starts.pop(first)()}
-    job.await_text(first, "Waiting for")
-    sites |= {name: start() for name, start in starts.items()}
-    assert sites["west"].wait(scale_timeout(60)) == 2
+    job.train(f"new.npz {ENDLESS}")
+    job.await_text("east", "Waiting for")
+    assert job.join("old.npz").wait(scale_timeout(60)) == 2
     assert "the site east had other data. To join the new job, pass a new --out" in job.read("west")
     assert count_rounds(job, "east") == 0
+
+
+def test_site_with_the_checkpoint_stays_and_turns_away_one_with_other_data(job):
+    lose_east_and_coordinator(job)
+    write_data("new.npz", 1)
+    west = job.join("old.npz")
+    job.await_text("west", "Waiting for")
+    assert job.train(f"new.npz {ENDLESS}").wait(scale_timeout(60)) == 2
+    assert "it had other data in the checkpoint" in job.read("east")
+    assert "Then, at west, pass a new --out." in job.read("east")
+    job.await_text("west", "is turned away")
+    assert count_rounds(job, "east") == 0
+    job.train(f"old.npz {ENDLESS}")
+    wait_until(lambda: count_rounds(job, "east"), 120)
+    assert west.poll() is None
+
+
+@pytest.mark.parametrize("first", ["east", "west"])
+def test_checkpoint_with_a_changed_plan_wins_although_a_site_has_other_data(first, job):
+    lose_east_and_coordinator(job)
+    write_data("new.npz", 1)
+    saved = read_state(list_checkpoints(job.runs["west"].checkpoints)[-1])
+    starts = {
+        "east": lambda: job.train(f"new.npz {OPTIONS} --max-steps 2000000"),
+        "west": lambda: job.start("west", "train", "--resume", "runs/west", "--max-steps", "2000000"),
+    }
+    starts.pop(first)()
+    job.await_text(first, "Waiting for")
+    starts.popitem()[1]()
+    wait_until(lambda: count_rounds(job, "east"), 120)
+    assert job.runs["east"].read_membership()[0]["step"] == saved["progress"]["steps"]
+    assert "Then, at west, pass a new --out." in job.read("east")
+    assert "It has other data than before." in job.read("west")
 
 
 @pytest.mark.parametrize("first", ["east", "west"])

@@ -25,6 +25,7 @@ from anabranch.training.resume import (
     check_same_settings,
     inherit_settings,
     list_changeable,
+    relocate_backups,
 )
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.fields import DefaultInt
@@ -42,7 +43,8 @@ def inherit_stored_settings(config: Config, given: Collection[str] = PUBLISHED_O
     """
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
-    stored, excluded = directory.read_config(), {"processes", "max_seconds"}
+    stored = relocate_backups(directory.read_config(), directory)
+    excluded = {"processes", "max_seconds"}
     if stored.parallel.join is not None:
         adopted = [name for name in PUBLISHED_OPTIONS if name not in given]
         config = config.with_options(**{name: stored[name] for name in adopted})

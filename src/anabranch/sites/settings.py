@@ -87,12 +87,14 @@ class SiteHistory:
         sites: The `data` of each site of its checkpoint's last round, by name.
         is_new: Whether the site is sure to load no saved state.
         fresh_start: A phrase that tells a user how to leave a site's saved state behind.
+        is_continued: Whether this start changes the plan of the saved state, and so is surely meant to continue it.
     """
 
     data: Sequence[float] = ()
     sites: Mapping[str, Sequence[float]] = field(default_factory=dict)
     is_new: bool = False
     fresh_start: str = "start in a new directory and without a saved state"
+    is_continued: bool = False
 
 
 @dataclass(frozen=True)

@@ -16,13 +16,14 @@ from anabranch.backup import (
     SavedState,
     Uploader,
     check_address,
+    find_backups,
     finishing,
     format_job,
+    iter_copies,
     locking_downloads,
     make_absolute,
     make_conflict_error,
     opening_backups,
-    read_record,
     restore,
 )
 from anabranch.comm.base import Communicator, Feature
@@ -37,6 +38,7 @@ from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.training.world import resolve_site, run_and_sync_errors
 from anabranch.utils.files import is_url
 from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import printing_status
 
@@ -53,15 +55,7 @@ def locate_backups(config: Config, folder: RunDirectory) -> str:
     url = str(config.run.backup)
     if is_url(url) or url == make_absolute(url) or not folder.config.is_file():
         return make_absolute(url)
-    # Release 0.5 stored the path as it was typed, which was usually in a parent of the run.
-    run = read_record(folder.path).run
-    for base in (Path(), *folder.path.resolve().parents):
-        address = make_absolute(str(base / url))
-        with suppress(StorageError):
-            upload = _open_bucket(config.with_options(backup=address)).read_last_upload()
-            if upload and upload.run == run:
-                return address
-    return make_absolute(url)
+    return find_backups(url, resolve_site(config).parallel.site, folder.path)
 
 
 @contextmanager
@@ -159,7 +153,8 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
         return uploader
 
     def begin() -> Uploader:
-        _store_address(folder, str(run.config.run.backup))
+        if not is_finished:
+            _store_address(folder, str(run.config.run.backup))
         return start()
 
     def finish() -> None:
@@ -188,9 +183,21 @@ def backing_up(run: ResolvedRun, folder: RunDirectory | None, comm: Communicator
 
 def _store_address(folder: RunDirectory, url: str) -> None:
     """Let `--resume` use `url` from now on, since the stored address may be that of a disk on another machine."""
-    if not folder.summary.exists() and (stored := folder.read_config()).run.backup not in (None, url):
-        with folder.lock():
-            folder.write_config(stored.with_options(backup=url))
+    stored = folder.read_config()
+    if (earlier := stored.run.backup) is None:
+        return
+    copies = list(iter_copies(earlier, stored.parallel.site, folder.path))
+    if earlier == url:
+        if others := [address for address in copies if address != url]:
+            notice(
+                f"The backups of this run go to {url}, although {others[0]} has a copy of them. If the run was copied "
+                f"together with that, pass {flag('backup', others[0])}."
+            )
+        return
+    if copies[:1] == [url] and earlier == make_absolute(earlier):
+        notice(f"{earlier} no longer has the backups of this run. They are at {url}, where the next ones go too.")
+    with folder.lock():
+        folder.write_config(stored.with_options(backup=url))
 
 
 def _find_states(folder: RunDirectory) -> list[SavedState]:

@@ -28,6 +28,7 @@ from anabranch.training.checkpoint.format import (
     read_state,
 )
 from anabranch.training.checkpoint.loading import Checkpoint
+from anabranch.training.config.kinds import BATCH_OPTIONS
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.schema import Config
 from anabranch.training.data_order import Stage, add_stage, continue_at_step, make_salt
@@ -40,11 +41,16 @@ from anabranch.utils.status import log_wrapped
 from anabranch.utils.tensor_pieces import TensorFile
 
 SHARED_PLAN = ("max_steps", "epochs", "learning_rate")
-"""The part of the plan that all sites of a job have in common."""
+"""The part of the plan that all sites of any job have in common."""
 
 _JUMP = 0.02  # of the peak rate
 _CHANGE_GENERATIONS = 1
 _RETURN_GENERATIONS = 2
+
+
+def list_shared_plan(config: Config) -> tuple[str, ...]:
+    """Return the part of the plan that all sites of the job of `config` have in common."""
+    return (*SHARED_PLAN, *BATCH_OPTIONS) if config.parallel.split_batches else SHARED_PLAN
 
 
 @dataclass(frozen=True)
@@ -196,7 +202,10 @@ class _Change:
         set_aside = None
         if self.later or folder.summary.exists():
             set_aside = folder.set_aside(self.later or [self.target or Path()], f"step-{last_step}")
-        folder.write_config(plan.apply_to(self.stored))
+        config = plan.apply_to(self.stored)
+        if plan.batch_size != stored_plan.batch_size:  # The limit of a site that splits may have changed with it.
+            config = config.with_options(microbatch_size=self.run.config.parallel.microbatch_size)
+        folder.write_config(config)
         change = {
             "step": progress["steps"],
             "time": round(time.time(), 3),
@@ -337,7 +346,7 @@ def adapt_checkpoint(checkpoint: Checkpoint, config: Config, shard: Shard) -> Ta
     if MEMBERSHIP in state.tensors:
         position = Position(*state.tensors[MEMBERSHIP].flatten().tolist())
         # A site's own batches are no reason to prefer its state to a later one.
-        is_shared = bool(before.list_differences(plan).keys() & set(SHARED_PLAN))
+        is_shared = bool(before.list_differences(plan).keys() & set(list_shared_plan(config)))
         generation = max(checkpoint.generation, position.generation + (_CHANGE_GENERATIONS if is_shared else 0))
         tensor = state.tensors[MEMBERSHIP].new_tensor(position.with_generation(generation)).view(1, 1, -1)
         state = replace(state, tensors={**state.tensors, MEMBERSHIP: tensor})

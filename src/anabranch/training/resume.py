@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from anabranch.backup import find_backups
 from anabranch.data import SOURCES, Rules
 from anabranch.data.legacy.rules import CURRENT_RULES
 from anabranch.errors import UsageError, flag
@@ -47,6 +48,13 @@ def load_run_config(directory: RunDirectory) -> Config:
     for name in _DATA_PATHS:
         config = _relocate_data(config, name, directory.path)
     return config
+
+
+def relocate_backups(stored: Config, directory: RunDirectory) -> Config:
+    """Return the `stored` settings of the run in `directory`, with the current location of its backups."""
+    if stored.run.backup is None:
+        return stored
+    return stored.with_options(backup=find_backups(stored.run.backup, stored.parallel.site, directory.path))
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
@@ -142,7 +150,8 @@ def list_changeable(directory: RunDirectory, stored: Config, requested: Config) 
     if (capabilities and not trains_by_steps(capabilities)) or None in (stored["learning_rate"], stored["batch_size"]):
         return []
     has_function = isinstance(stored.training.optimizer, ReplacedOptimizer)  # That function sets the rate.
-    batch = [] if stored.parallel.split_batches else ["batch_size", "accumulate"]  # Those are then the whole job's.
+    has_fixed_batch = stored.parallel.split_batches and stored.parallel.join is None
+    batch = [] if has_fixed_batch else ["batch_size", "accumulate"]
     return ["max_steps", "epochs", *batch, *([] if has_function else ["learning_rate"])]
 
 
@@ -153,11 +162,34 @@ def adopt_changes(directory: RunDirectory, requested: Config, stored: Config) ->
     """
     if (source := requested.model.init_from) and (stored.model.init_from or "").rpartition(":")[0] == source:
         requested = requested.with_options(init_from=stored.model.init_from)
-    if stored.parallel.split_batches and requested["batch_size"] not in (None, stored["batch_size"]):
-        requested = requested.with_options(microbatch_size=requested["batch_size"], batch_size=stored["batch_size"])
+    if stored.parallel.split_batches:
+        requested = _adopt_split_batch(requested, stored)
     if requested.training.seed == stored.training.seed or not list_changeable(directory, stored, requested):
         return requested
     return requested.with_options(seed=stored.training.seed, order_seed=requested.training.seed)
+
+
+def _adopt_split_batch(requested: Config, stored: Config) -> Config:
+    """Return `requested` with the batch of the `stored` run, which splits it, unless the user changes that of a job.
+
+    Only a new `accumulate` does so, because a `batch_size` alone is the way to save memory.
+    """
+    parallel = stored.parallel
+    is_site = parallel.join is not None
+    size = requested["batch_size"]
+    if requested["accumulate"] == parallel.unused_accumulate:
+        requested = requested.with_options(accumulate=stored["accumulate"])
+    if size in (None, stored["batch_size"]):
+        return requested
+    if is_site and size != parallel.microbatch_size:
+        if requested["accumulate"] != stored["accumulate"]:
+            return requested.with_options(microbatch_size=parallel.microbatch_size and size)
+        notice(
+            f"The job splits its batches of {stored['batch_size'] * stored['accumulate']:,} examples, so "
+            f"{flag('batch_size', size)} only limits what this site computes at once. To change the job's batch, pass "
+            f"another {flag('accumulate')} too."
+        )
+    return requested.with_options(microbatch_size=size, batch_size=stored["batch_size"])
 
 
 def keep_later_changes(directory: RunDirectory, requested: Config) -> Config:

@@ -102,6 +102,7 @@ class ResolvedRun:
         reordered_dataset: The dataset in the order that `--partition` requires, or None for random shards.
         may_start_job: For a site, whether it may start its job from untrained weights.
         uploader: The thread that backs up the run, in the process that has one.
+        has_new_plan: For a site, whether this start changes the plan of its job, or follows such a change.
     """
 
     config: Config
@@ -116,6 +117,7 @@ class ResolvedRun:
     reordered_dataset: Dataset | None = None
     may_start_job: bool = True
     uploader: Uploader | None = None
+    has_new_plan: bool = False
 
     @property
     def model(self) -> ModelDescription:

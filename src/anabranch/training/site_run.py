@@ -205,7 +205,8 @@ class SiteRun:
         began = time.monotonic()
         number = [phase.name for phase in self._phases].index(name)
         task = make_task(journal.restored(name))
-        state = self._received and _continue_at(self._received, task)
+        splits = bool(self.run.config.parallel.split_batches)
+        state = self._received and _continue_at(self._received, task, splits=splits)
         self._received = None
         task = make_task(state) if state else task
         journal.begin(name, task.stopping.limit, task.shard.steps, task.epoch)
@@ -225,7 +226,7 @@ class SiteRun:
             journal.store_job(partial(_describe_job, sites))
             while received := sites.catch_new_state(partial(self._run_strategy, sites, task, network, base, state)):
                 base = None
-                state = _continue_at(received, task)
+                state = _continue_at(received, task, splits=splits)
                 task = make_task(state)
                 received.tensors.clear()
             keep_last_edits(task)
@@ -385,6 +386,7 @@ class SiteRun:
             sites=(saved or {}).get("sites", {}),
             is_new=saved is None,
             fresh_start=spell_options(describe_fresh_start(self.run.config)),
+            is_continued=self.run.has_new_plan,
         )
 
     def _define_job(self, task: Task, total_steps: int) -> JobDefinition:
@@ -505,16 +507,20 @@ def _describe_job(sites: ElasticGroup) -> dict[str, Any]:
     return {"definition": replace(definition, options=options).to_json(), **origin, **identity}
 
 
-def _continue_at(state: TaskState, task: Task) -> TaskState:
+def _continue_at(state: TaskState, task: Task, *, splits: bool) -> TaskState:
     """Return `state` with the position in the data and in the schedule that belongs to its step."""
     tensors = dict(state.tensors)
     if "optimizer.0.updates" in tensors:
         tensors["optimizer.0.updates"] = torch.tensor(state.steps, device="cpu")
         tensors.pop("optimizer.0.rates", None)
     # The changes of another site's batches serve only a site that has the same batch size, and none of its own.
-    if (own_stages := read_stages(task.registered)) and own_stages[-1].step <= state.steps:
+    # But sites that split their batches must all draw the same ones.
+    stages = read_stages(tensors)
+    is_usable = bool(stages) and stages[-1].batch == task.shard.batch_size
+    own_stages = [] if splits and is_usable else read_stages(task.registered)
+    if own_stages and own_stages[-1].step <= state.steps:
         tensors[DATA_ORDER] = task.registered[DATA_ORDER]
-    elif (stages := read_stages(tensors)) and stages[-1].batch != task.shard.batch_size:
+    elif stages and not is_usable:
         del tensors[DATA_ORDER]
     tensors.pop(INTERVALS, None)  # The losses since the last evaluation belong to other weights.
     errors = tensors[JOINT_ERRORS].flatten()[1:].tolist() if JOINT_ERRORS in tensors else task.errors

@@ -19,6 +19,8 @@ PROTOCOL = 4
 # Sites compare the reasons that others have sent with these texts, so they are part of the protocol.
 TOO_SLOW = "it cannot catch up with the rounds, which takes more than"
 """The start of the reason for which a transfer ends if the link is too slow. The bandwidth follows."""
+OTHER_DATA = "it had other data in the checkpoint from which the job has resumed"
+"""The reason for which a member turns a new site away, which may have been meant to begin another job."""
 OTHER_STATE = "it holds another state"
 """The reason with which a member drops itself, because its state is not the job's."""
 
@@ -188,6 +190,8 @@ class Request(_SiteEvent, LinkEvent):
 @dataclass(frozen=True, kw_only=True)
 class Admit(Event):
     """Begins a transfer from the member `sender` to the candidate `site`. The member's `StateSender` posts it.
+
+    `Admission` posts it together with a `Cancel`, to give a candidate the reason for which it is turned away.
 
     Attributes:
         transfer: The name of the transfer.

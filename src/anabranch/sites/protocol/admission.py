@@ -3,6 +3,7 @@
 - A site with untrained weights never starts a job while the store or a live site knows of a completed round.
 - Only a state with the same definition replaces that of a job with members, and only if `log/origins.py` allows it. A
   later rollback or generation may also bring another plan to a job without members.
+- A member never leaves for a site without a checkpoint. If that may belong to a new job, it is turned away.
 - A site that has missed a rollback never resumes the job.
 - A job without members continues from a saved state, but trains only once the other sites had time to return.
 - A site asks for admission only when it and every member reach each other, and ever more rarely if it keeps failing.
@@ -19,7 +20,20 @@ from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.events import OTHER_STATE, TOO_SLOW, Claim, Decide, Drop, Enter, LinkEvent, Request, Resume
+from anabranch.sites.log.events import (
+    OTHER_DATA,
+    OTHER_STATE,
+    TOO_SLOW,
+    Admit,
+    Cancel,
+    Claim,
+    Decide,
+    Drop,
+    Enter,
+    LinkEvent,
+    Request,
+    Resume,
+)
 from anabranch.sites.log.job import Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Verdict, Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import compare_histories, get_last_rollback, merge_histories
@@ -41,7 +55,7 @@ _MAX_LINK_SETBACKS = 3
 _CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
 _REPLACED = "it was stalled, and was started again"
-_RESTART = "For the new job, first restart the coordinator"
+_REFUSAL = "refusal of "  # This begins the name of a transfer that exists only to be canceled.
 _NEW_JOB = "To begin a new job instead, stop all sites and restart the coordinator, or use another one"
 
 
@@ -151,6 +165,9 @@ class Admission:
         if job is None or self._client.status.finished:
             return
         self._observe(job)
+        for transfer in job.transfers.values():
+            if transfer.sender == self._site and transfer.name.startswith(_REFUSAL):  # Its `Cancel` was lost.
+                self._post_refusal(transfer.name)
         newer = self._find_newer(job)
         seconds = self._measure("behind", job.attempt if newer else None)
         if newer and (self._settings.site_rank == 0 or seconds > SETTLE_SECONDS):
@@ -505,11 +522,17 @@ class Admission:
         """Return a phrase for the pause that this site must make after repeated removals from `job`, or "" for none.
 
         Raise a `CommunicationError` if a site that has never completed a round keeps losing a link,
-        or if its link is too slow for the job.
+        or if its link is too slow for the job. Raise a `UsageError` if a member has turned it away for its data.
         """
         setback = job.get_setback(self._site)
         self._fewest_setbacks = min(self._fewest_setbacks, setback.times)
         times = setback.times - self._fewest_setbacks
+        if times and setback.reason == OTHER_DATA:
+            advice = self.recovery.advise_new_start(f"at {get_name(job.members[0])}")
+            raise UsageError(
+                f"The site {get_name(self._site)} cannot join {self._client.coordinator}: {OTHER_DATA}. To continue "
+                f"that job, give this site its earlier data or another name. {advice}"
+            )
         if times and setback.reason.startswith(TOO_SLOW):
             raise CommunicationError(
                 f"This site cannot join the job, because {setback.reason} from a member. Give it a faster link, or the "
@@ -546,20 +569,46 @@ class Admission:
             and not any(site in peers.list_misses(each) or each in peers.list_misses(site) for each in job.members)
         ]
 
-    def check_newcomer(self, site: str) -> str:
-        """Return why this site must not send its saved state to `site`, or "". Warn if that may be a mistake."""
+    def check_newcomer(self, site: str) -> bool:
+        """Return whether this site may send its saved state to `site`, and turn that away if not.
+
+        Warn if it may be a mistake.
+        """
         status = self._client.get_heartbeat(site).status
         if not (status.is_new and self._get_position(site).round == 0 < self._position.round):
-            return ""
-        if problem := self.recovery.find_other_data([site]):
-            return f"The site {get_name(self._site)} leaves {self._client.coordinator}: {problem}. {_RESTART}."
+            return True
+        name = get_name(site)
+        advice = self.recovery.advise_new_start("here")
+        if self.recovery.find_other_data([site]):
+            self._turn_away(site)
+            self.warn(
+                "refusal",
+                site,
+                f"The site {name} has no checkpoint, and other data than this site's checkpoint records, so it is "
+                f"turned away. To continue this job, give {name} its earlier data or another name. {advice}",
+            )
+            return False
+        data = " It has other data than before." if self.recovery.has_other_data(site) else ""
         self.warn(
             "newcomer",
-            get_name(site),
-            f"The site {get_name(site)} has no checkpoint, and continues from this site's round "
-            f"{self._position.round:,}. {self.recovery.advise_new_start('here')}",
+            name,
+            f"The site {name} has no checkpoint, and continues from this site's round {self._position.round:,}.{data} "
+            f"{advice}",
         )
-        return ""
+        return True
+
+    def _turn_away(self, site: str) -> None:
+        """Begin a transfer to the candidate `site` and cancel it, since only that records a reason in the job."""
+        job = self._client.job
+        if job is None or self._settings.site_rank:
+            return
+        name = f"{_REFUSAL}{site}"
+        limit = self._settings.max_members
+        self._client.post(Admit(group=job.group, site=site, sender=self._site, transfer=name, size=0, limit=limit))
+        self._post_refusal(name)
+
+    def _post_refusal(self, transfer: str) -> None:
+        self._client.post(Cancel(transfer=transfer, reason=OTHER_DATA, is_link=False))
 
     def may_enter(self, job: Job, site: str) -> bool:
         """Return whether `site` holds the state of `job`, and so can take part in the current round.

@@ -2,7 +2,8 @@
 
 In both, some sites bring a checkpoint to a coordinator that does not know it, and others bring none. A checkpoint
 therefore records the sites of its last round, each with a few numbers that identify its data. If a site of that name
-now has other data, the checkpoint is refused. Otherwise it wins, and both sides get a notice.
+now has other data, whichever of the two comes second is refused. Otherwise the checkpoint wins, and both sides get a
+notice. It also wins if its user has just changed its plan, which a repeated command of yesterday's never does.
 """
 
 from collections.abc import Iterable, Sequence
@@ -54,20 +55,27 @@ class Recovery:
 
     def find_other_data(self, sites: Iterable[str]) -> str | None:
         """Return why the saved state does not fit these `sites`, or None. The reason is "" until it is known."""
-        for site in sites if self.is_saved else ():
-            name = get_name(site)
-            if name == get_name(self._settings.site) or not self._sites.get(name):
-                continue
-            status = self._client.get_heartbeat(site).status
-            if status.settings is None:
+        for site in () if self._settings.history.is_continued else sites:
+            if (has_other_data := self.has_other_data(site)) is None:
                 return ""
-            if status.data and not _is_same_data(self._sites[name], status.data):
+            if has_other_data:
+                name = get_name(site)
                 return (
                     f"its checkpoint belongs to another job, in which the site {name} had other data. To join the new "
                     f"job, {self._settings.history.fresh_start}. To continue the earlier one, give {name} its earlier "
                     "data or another name"
                 )
         return None
+
+    def has_other_data(self, site: str) -> bool | None:
+        """Return whether the saved state records other data for `site` than it has now, or None until that is known."""
+        name = get_name(site)
+        if not (self.is_saved and self._sites.get(name)) or name == get_name(self._settings.site):
+            return False
+        status = self._client.get_heartbeat(site).status
+        if status.settings is None:
+            return None
+        return bool(status.data) and not _is_same_data(self._sites[name], status.data or ())
 
     def advise_new_start(self, place: str) -> str:
         """Return a sentence for a user who did not mean to resume. `place` tells where the checkpoint is."""

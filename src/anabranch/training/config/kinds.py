@@ -35,7 +35,7 @@ _SITE = {
     "data": "data labels target ignore categorical numeric class_weight sample_weight subsample deal dirichlet_prior "
     "header token_dtype test_data test_fraction validation_fraction augment order_seed rules",
     "weights": "init_from mlp_start",
-    "batch": "batch_size accumulate finetune_batch_size microbatch_size steps",
+    "batch": "batch_size accumulate finetune_batch_size microbatch_size unused_accumulate steps",
     "device": "device dtype products threads offload recompute compile",
     "processes": "workers world processes survive allreduce split cut microbatches server shards reassign copies "
     "data_servers finetune_workers",

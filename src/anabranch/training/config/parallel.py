@@ -283,6 +283,9 @@ class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of t
     custom_options: tyro.conf.Suppress[tuple[tuple[str, Any], ...] | None] = None
     """The options that only a user's strategy has, as sorted pairs of flag and value. None if none is set.
     They are plain values, so a stored run can be opened without importing its strategy."""
+    unused_accumulate: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)
+    """In a job that splits its batches, the `accumulate` that this site was given in place of the job's.
+    Repeating it at a resume is no wish to change the job's batch."""
 
     def with_custom_options(self, options: Mapping[str, Any]) -> "ParallelOptions":
         """Return a copy in which `options`, by flag, are added to the options of the user's strategy."""

@@ -28,7 +28,15 @@ from anabranch.sites import (
     make_definition_error,
     merge_histories,
 )
-from anabranch.training.changes import SHARED_PLAN, Plan, has_returned, order_rollback, read_position, read_rollbacks
+from anabranch.training.changes import (
+    SHARED_PLAN,
+    Plan,
+    has_returned,
+    list_shared_plan,
+    order_rollback,
+    read_position,
+    read_rollbacks,
+)
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.kinds import JOB_TOPICS
@@ -45,6 +53,7 @@ from anabranch.training.joining.describing import (
     get_job_value,
 )
 from anabranch.training.joining.splitting import (
+    adopt_changed_batch,
     describe_option,
     find_reason_to_add,
     has_first_examples,
@@ -121,7 +130,11 @@ class Joiner:
         return self._lobby
 
     def _resolve(
-        self, config: Config, adopted: Mapping[str, Any], preparation: Mapping[str, Any] | None = None
+        self,
+        config: Config,
+        adopted: Mapping[str, Any],
+        preparation: Mapping[str, Any] | None = None,
+        has_new_plan: bool = False,
     ) -> ResolvedRun:
         # A value that is the site's default keeps its mark as one, which JSON would lose.
         adopted = {name: x for name, x in adopted.items() if x is not config[name]}
@@ -132,10 +145,9 @@ class Joiner:
         config = with_site_strategy(config.with_options(**adopted))
         check_before_launch(config)
         config = resolve_source(config)
-        self._adoption = json.dumps([{**adopted, "init_from": config.model.init_from}, preparation])
-        return replace(
-            self.resolve_run(config, shared or read_stack_preparation(config)), may_start_job=not self.waits_for_job
-        )
+        self._adoption = json.dumps([{**adopted, "init_from": config.model.init_from}, preparation, has_new_plan])
+        run = self.resolve_run(config, shared or read_stack_preparation(config))
+        return replace(run, may_start_job=not self.waits_for_job, has_new_plan=has_new_plan)
 
     # A new run.
 
@@ -191,8 +203,8 @@ class Joiner:
     def _stop_splitting(self, run: ResolvedRun) -> ResolvedRun:
         """Return `run` with a batch of its own, of the same size. Nothing else has depended on that yet."""
         changes = {SPLIT_BATCHES: False, ORDER_SITE: None}
-        adopted, preparation = json.loads(self._adoption)
-        self._adoption = json.dumps([adopted | changes, preparation])
+        adopted, *rest = json.loads(self._adoption)
+        self._adoption = json.dumps([adopted | changes, *rest])
         return replace(run, config=run.config.with_options(**changes))
 
     def _adopt_with(self, config: Config, job: DefinedJob, *, splits: bool) -> ResolvedRun:
@@ -205,6 +217,14 @@ class Joiner:
         if splits and "batch_size" in compared:
             compared.remove("batch_size")
             limit["microbatch_size"] = config["batch_size"]
+        if splits and "accumulate" in compared and config["accumulate"] != options["accumulate"]:
+            compared.remove("accumulate")
+            limit["unused_accumulate"] = config["accumulate"]
+            notice(
+                f"The job splits its batches, so {flag('accumulate', config['accumulate'])} has no effect: this site "
+                "accumulates as much as its share needs. For a batch of its own at each site, start a new job with "
+                f"{flag(SPLIT_BATCHES)} turned off."
+            )
         try:
             adopted = adopt_options(config, compared, self.objects, options) | limit
         except UsageError as error:
@@ -238,10 +258,11 @@ class Joiner:
         lobby = self._open_lobby(config, position)
         lobby.announce(position, history)
         adopted = dict[str, Any]()
+        shared_plan = list_shared_plan(stored)
         if position and not self._order_rollback(config, folder, lobby, position, history):
-            adopted = {name: stored[name] for name in (*SHARED_PLAN, "order_seed") if stored[name] != config[name]}
+            adopted = {name: stored[name] for name in (*shared_plan, "order_seed") if stored[name] != config[name]}
         site_config = config.with_options(**adopted)
-        is_changed = any(get_job_value(site_config, name) != get_job_value(stored, name) for name in SHARED_PLAN)
+        is_changed = any(get_job_value(site_config, name) != get_job_value(stored, name) for name in shared_plan)
         has_own_plan = is_changed or self.step is not None
         history = self.rollbacks or history
         if position:  # A checkpoint to which the site has gone back still has its earlier generation.
@@ -261,13 +282,16 @@ class Joiner:
                 raise make_refusal(config, f"{problem}. To join this one, {describe_fresh_start(config)}")
             job = None  # Admission decides between the two states.
         adopted |= self._choose_min_sites(config, stored, job, checkpoints)
-        if job and not has_own_plan and job.has_later_plan(position, history):
+        follows_plan = bool(job and not has_own_plan and job.has_later_plan(position, history))
+        if job and follows_plan:
             options = read_job_options(job.definition)
             adopted |= {
                 name: options[name] for name in SHARED_PLAN if options[name] != get_job_value(site_config, name)
             }
+        if job and stored.parallel.split_batches and (follows_plan or job.is_running):
+            adopted |= adopt_changed_batch(job.definition, site_config, stored)
         _report_adoption(adopted)
-        return self._resolve(config, adopted)
+        return self._resolve(config, adopted, has_new_plan=has_own_plan or follows_plan)
 
     def _order_rollback(self, config: Config, folder: RunDirectory, lobby: Lobby, own: Position, history: str) -> bool:
         """Prepare the rollback that the user has asked for, if any. Return False if that lies in the past."""

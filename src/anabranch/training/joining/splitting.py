@@ -11,10 +11,11 @@ from anabranch.errors import flag
 from anabranch.sites import EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES, JobDefinition
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.checks import find_split_conflict
-from anabranch.training.config.kinds import SPLIT_OPTIONS
+from anabranch.training.config.kinds import BATCH_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
+from anabranch.training.joining.checking import check_options
 from anabranch.training.joining.examples_hash import hash_training_examples
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.formatting import format_count
@@ -62,3 +63,14 @@ def list_batch_options(job: JobDefinition, given: Collection[str], *, splits: bo
     has_own_batch = not splits and any(name in given for name in SPLIT_OPTIONS)
     batch = {name: job.options[name] for name in SPLIT_OPTIONS if name in job.options and not has_own_batch}
     return batch | {SPLIT_BATCHES: splits, ORDER_SITE: job.options.get(ORDER_SITE) if splits else None}
+
+
+def adopt_changed_batch(job: JobDefinition, config: Config, stored: Config) -> dict[str, Any]:
+    """Return the options by which the batch of a `job` that splits it differs from a resumed site's `stored` one.
+
+    There are none if the site's `config` changes the batch itself.
+    """
+    if any(config[name] not in (None, stored[name]) for name in BATCH_OPTIONS):
+        return {}
+    check_options(job.options)
+    return {name: job.options[name] for name in BATCH_OPTIONS if job.options.get(name, stored[name]) != stored[name]}
