@@ -3,8 +3,10 @@
 Each example repeats a token of its own, by which the embedding records it. East then trains again, alone.
 In the test "kill", west is slower and kills itself once. In "exact", SGD with a mean in every step equals one site.
 In "gradients", AdamW with clipping does so under allreduce. "kill" is followed by "local" or "exact".
+In "exact late", east begins alone, and slows down until west trains.
 """
 
+import importlib
 import json
 import os
 import signal
@@ -15,6 +17,8 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from site_threads import wait_until
+from time_limits import scale_timeout
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -49,10 +53,14 @@ def record(embedding, name, get_step):
         tokens = inputs[0][inputs[0] > 1].tolist()
         with Path(f"{name}.jsonl").open("a") as file:
             file.write(json.dumps([get_step(), tokens]) + "\n")
+        if (name, METHOD) == ("east", "late") and get_step() and not Path("west.jsonl").exists():
+            wait_until(Path("west.ready").exists)
+            time.sleep(scale_timeout(0.2))
         if name == "north" or (name, TEST) == ("west", "kill"):
             time.sleep(0.02 * len(inputs[0]))
 
     embedding.register_forward_pre_hook(note)
+    Path(f"{name}.ready").touch()
 
 
 def run_loop(name, site):
@@ -139,9 +147,12 @@ def run_trainer(name, site, kind="plain", accumulate=1):
     return model, result.global_step, [*logs, result.training_loss]
 
 
-def run_lightning(name, site):
-    import lightning
-    from lightning.pytorch.callbacks import ModelCheckpoint
+def run_unequal_trainers(name, site):
+    return run_trainer(name, site, accumulate=BATCH if name == "west" else 2)
+
+
+def run_lightning(name, site, package="lightning.pytorch"):
+    lightning = importlib.import_module(package)
 
     from anabranch.integrations.lightning import SpreadCallback
 
@@ -165,7 +176,7 @@ def run_lightning(name, site):
     logs = []
     # West's own batch is smaller than the job's if it has one process, and otherwise larger.
     microbatch, accumulate = (2, 2) if name == "west" else (3, 2)
-    callbacks = [SpreadCallback(**site), ModelCheckpoint(name, save_last=True)]
+    callbacks = [SpreadCallback(**site), lightning.callbacks.ModelCheckpoint(name, save_last=True)]
     settings = {"accumulate_grad_batches": accumulate, "log_every_n_steps": 3, "enable_progress_bar": False}
     settings |= {"gradient_clip_val": 0.1} if TEST == "gradients" else {}
     trainer = lightning.Trainer(
@@ -186,12 +197,13 @@ FRAMEWORKS = {
     "dpo": partial(run_trainer, kind="dpo"),
     "lightning": run_lightning,
 }
+VARIANTS = {"unequal": run_unequal_trainers, "pytorch_lightning": partial(run_lightning, package="pytorch_lightning")}
 
 
 def main(name, **site):
     torch.manual_seed(0)
     strategy = "averaging --every 1" if TEST == "exact" else "auto --delay 1" if METHOD == "local" else "allreduce"
-    model, steps, logs = FRAMEWORKS[FRAMEWORK](name, {"strategy": strategy, "split_batches": True, **site})
+    model, steps, logs = (FRAMEWORKS | VARIANTS)[FRAMEWORK](name, {"strategy": strategy, "split_batches": True, **site})
     if os.environ.get("RANK", "0") == "0":
         torch.save({"steps": steps, "logs": logs, "weights": model.state_dict()}, f"{name}.pt")
 
@@ -199,6 +211,7 @@ def main(name, **site):
 if __name__ == "__main__":
     FRAMEWORK, TEST, NAME, ADDRESS = sys.argv[1:]
     TEST, _, METHOD = TEST.partition(" ")
-    main(NAME, join=ADDRESS, token_file=f"{NAME}.token", min_sites=len(list(Path().glob("*.token"))))
+    SITES = 1 if METHOD == "late" else len(list(Path().glob("*.token")))
+    main(NAME, join=ADDRESS, token_file=f"{NAME}.token", min_sites=SITES)
     if NAME == "east":
         main("alone", join=dist.HashStore(), strategy="averaging --every 1")

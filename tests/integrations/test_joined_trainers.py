@@ -8,7 +8,7 @@ import pytest
 import safetensors.torch
 import torch
 from own_scripts import Model, make_rows
-from site_threads import Coordinator, flatten, start
+from site_threads import Coordinator, RelayCoordinator, flatten, start
 from time_limits import scale_timeout
 
 import anabranch
@@ -167,3 +167,41 @@ def test_interceptor_may_name_its_parameters_differently():
     with ExitStack() as attachment.undo:
         attachment.intercept(loop, "advance", lambda advance, number, **options: advance(number + 1, **options))
         assert loop.advance(data_fetcher=1, last=True) == (2, True)
+
+
+def test_site_refuses_an_old_trainer_by_name_before_it_connects(monkeypatch):
+    import transformers
+
+    from anabranch.integrations.transformers import SpreadCallback
+
+    monkeypatch.delattr(transformers.Trainer, "_run_epoch")
+    with pytest.raises(UsageError, match=r"needs transformers 5\.3 or newer, but \d"):
+        SpreadCallback(token_file="east.token")
+    SpreadCallback("diloco", every=2)
+
+
+@pytest.mark.parametrize("split_batches", [False, True])
+def test_second_division_by_the_accumulation_is_the_jobs_with_split_batches_and_otherwise_none(split_batches, tmp_path):
+    """Accelerate's accumulation is set as transformers up to 5.5.0 sets it."""
+    from anabranch.integrations.transformers import SpreadCallback
+
+    def run(divisor, checkpoint=None, *, is_site=True):
+        torch.manual_seed(0)
+        settings = {"gradient_accumulation_steps": 2, "optim": "sgd", "max_grad_norm": 0, "save_steps": 2}
+        trainer = make_trainer(tmp_path / f"{divisor}-{is_site}", None, **settings)
+        trainer.accelerator.gradient_accumulation_steps = divisor
+        if is_site:
+            site = {"token": relay.invite("a")["token"], "join": relay.address, "split_batches": split_batches}
+            trainer.add_callback(SpreadCallback("allreduce", **site))
+        trainer.train(checkpoint)
+        assert trainer.accelerator.gradient_accumulation_steps == divisor
+        return flatten(trainer.model)
+
+    with ExitStack() as stack:
+        results = []
+        for divisor, checkpoint in [(2, None), (1, str(tmp_path / "2-True/checkpoint-2"))]:
+            stack.callback((relay := RelayCoordinator(tmp_path)).stop)
+            results.append(run(divisor, checkpoint))
+    torch.testing.assert_close(results[0], results[1])
+    if split_batches:
+        torch.testing.assert_close(results[0], run(2, is_site=False))

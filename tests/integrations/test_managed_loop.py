@@ -1,7 +1,10 @@
 """`spread` with `steps`, `scheduler`, `out` and `agree`, and its methods `batches` and `mean`. Sites are threads."""
 
+import dataclasses
 import math
 import signal
+import sys
+import types
 from dataclasses import dataclass
 from functools import partial
 
@@ -295,3 +298,18 @@ def test_loop_resumes_from_its_backup_on_an_empty_disk(tmp_path):
         resumed = run_loop(out=tmp_path / name, backup=tmp_path / "bucket")
         assert len(resumed.notes) == steps
         assert torch.equal(flatten(resumed.model), flatten(run_loop().model))
+
+
+def test_steps_that_set_a_field_of_an_imported_strategy_still_give_batches_its_length(monkeypatch):
+    module = types.ModuleType("own_steps")
+    module.Own = dataclasses.make_dataclass("Own", [("steps", int, 1)], bases=(anabranch.Allreduce,), frozen=True)
+    monkeypatch.setitem(sys.modules, "own_steps", module)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.warns(Notice, match="sets the field"):
+        replica = anabranch.spread(model, optimizer, "own_steps:Own", steps=5)
+    with replica:
+        for x in replica.batches([torch.ones(1)]):
+            model(x).backward()
+            optimizer.step()
+    assert replica.steps == replica.strategy.steps == 5

@@ -18,6 +18,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.integrations.spread.directory import LoopDirectory
 from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.slow
@@ -138,7 +139,7 @@ def test_unusable_average_is_refused(averages, message):
     ("source", "is_site"), [("prepare", True), ("prepare", False), ("batches", True), ("batches", False), ("own", True)]
 )
 @pytest.mark.parametrize("pattern", ["late", "never", "five for one"])
-def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_site):
+def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_site, recwarn):
     model = make_model()
     first, second = optimizers = [torch.optim.SGD(model[number].parameters(), 0.01) for number in (0, 2)]
     site = {"store": dist.HashStore()} if is_site else {}
@@ -152,6 +153,32 @@ def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_si
             ):
                 take_step(model, optimizer, 0, number)
     assert (number, replica.steps) == (19, 20)
+    assert len(list_notices(recwarn, "optimizer is idle")) == (source != "prepare" and pattern != "five for one")
+
+
+@pytest.mark.parametrize("is_site", [False, True])
+def test_loop_that_release_0_5_began_counts_only_steps_of_all_optimizers_after_each_resume(is_site, tmp_path):
+    def run(stop):
+        model = make_model()
+        optimizers = [torch.optim.SGD(model[number].parameters(), 0.01) for number in (0, 2)]
+        site = {"store": dist.HashStore(), "site": "a"} if is_site else {}
+        with anabranch.spread(model, optimizers, "averaging", every=2, steps=6, out=tmp_path, **site) as replica:
+            for number, _ in enumerate(replica.batches([None]), 1):
+                if replica.steps == stop:
+                    raise KeyboardInterrupt
+                for optimizer in optimizers if stop == 1 or number % 12 == 0 else optimizers[:1]:
+                    take_step(model, optimizer, 0, number)
+        return number
+
+    with pytest.raises(KeyboardInterrupt):
+        run(stop=1)
+    directory = LoopDirectory(tmp_path, "a" if is_site else "")
+    header, content = directory.read(number := directory.list_numbers()[0], 0)
+    del content["place"]
+    directory.write(number, 0, header | {"format": 1}, content)
+    with pytest.raises(KeyboardInterrupt):
+        run(stop=3)
+    assert run(stop=None) == 3 * 12
 
 
 def test_optimizers_that_take_batches_in_turn_share_a_step():
@@ -236,6 +263,53 @@ def test_only_a_later_site_with_equal_generators_gets_others(later_seed, capsys)
     assert are_kept == [True] * 3
     assert later.result() == ([later_seed != 0] * 3, 0)
     assert ("same random seed" in capsys.readouterr().err) == (later_seed == 0)
+
+
+@pytest.mark.parametrize(
+    ("script", "is_kept"), [("holds the state", True), ("resumes", True), ("resumes only the optimizer", False)]
+)
+def test_random_state_that_the_script_has_restored_is_kept(script, is_kept, capsys):
+    def join(name):
+        model = make_model()
+        optimizer = torch.optim.Adam(model.parameters())
+        take_step(model, optimizer, 0, 0)
+        if script != "holds the state":
+            optimizer.load_state_dict(optimizer.state_dict())
+        generator = torch.Generator().manual_seed(0)
+        torch.rand(7 if (script, name) == ("resumes", "b") else 0, generator=generator)
+        torch.set_rng_state(state := generator.get_state())
+        if script != "holds the state":
+            del state
+        replica = anabranch.spread(model, optimizer, "averaging", every=1, join=coordinator.address, site=name)
+        return replica, model, optimizer, torch.equal(torch.rand(3), torch.rand(3, generator=generator))
+
+    def run_later():
+        replica, *_, has_its_state = join("b")
+        replica.__exit__(RuntimeError, RuntimeError(), None)
+        return has_its_state
+
+    coordinator = Coordinator()
+    replica, model, optimizer, _ = join("a")
+    with warnings.catch_warnings(action="ignore"), replica:
+        later = start(run_later)
+        wait_until(lambda: take_step(model, optimizer, 0, 0) or later.done())
+    assert later.result() == is_kept
+    assert ("keeps the random state" in capsys.readouterr().err) == is_kept
+
+
+def test_poll_does_not_wait_for_a_site_in_a_later_round(relay):
+    def run(site, options):
+        model, optimizer = make_pair()
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+        options |= {"strategy": "allreduce", "every": None, "scheduler": scheduler}
+        with anabranch.spread(model, optimizer, **{k: x for k, x in options.items() if x is not None}):
+            for step in range(3):
+                take_step(model, optimizer, site, step)
+                if step == site:
+                    scheduler.step(1.0 + site)
+        return scheduler.best
+
+    assert run_pair(run, relay) == [1, 2]
 
 
 @pytest.mark.parametrize("is_site", [False, True])

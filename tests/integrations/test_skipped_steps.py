@@ -228,6 +228,30 @@ def test_loop_trains_in_every_third_step(run, batches, evaluations, skip, make_s
     assert trace.evaluations == evaluations
 
 
+@pytest.mark.parametrize("split_batches", [False, True])
+def test_trainer_takes_the_short_last_step_of_an_epoch_in_which_it_has_skipped(
+    split_batches, make_site, tmp_path, monkeypatch
+):
+    import transformers
+
+    class Gradients(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, _args, state, _control, model, **_):
+            gradients[state.global_step] = model.model.layer.bias.grad.item()
+
+    def run():
+        site = make_site() | {"split_batches": split_batches}
+        run_trainer(site, tmp_path, callbacks=[Gradients()], gradient_accumulation_steps=5, max_grad_norm=0)
+
+    # The gradients then depend only on the examples.
+    monkeypatch.setattr(Model, "make_optimizer", lambda _, module: torch.optim.SGD(module.parameters(), 0.0))
+    gradients = whole = {}
+    run()
+    gradients = {}
+    let_others_wait(monkeypatch)
+    run()
+    assert gradients == {step: whole[step] for step in (0, 3, 6, 9)}  # An epoch has three steps of 5, and one of 1.
+
+
 @pytest.mark.parametrize("logging_steps", [5, 100])
 def test_trainers_final_loss_is_the_mean_of_the_steps_that_it_took(logging_steps, make_site, tmp_path, monkeypatch):
     let_others_wait(monkeypatch)

@@ -45,6 +45,32 @@ class EvenAndOdd:
         return iter(random.sample([ROWS[odd::2][x : x + 4] for odd in (0, 1) for x in range(0, 15, 4)], 8))
 
 
+class BatchSamplerShard:
+    """A batch sampler with the name of one of Accelerate's, as ms-swift has."""
+
+    batch_size = 2
+    order = 0
+
+    def set_epoch(self, epoch):
+        self.order = epoch
+
+    def __len__(self):
+        return 15
+
+    def __iter__(self):
+        return iter(torch.randperm(30, generator=torch.Generator().manual_seed(self.order)).view(15, 2).tolist())
+
+
+class OwnLoader(DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+class OwnLoaderWithEpochs(OwnLoader):
+    def set_epoch(self, epoch):
+        self.dataset[:] = random.Random(epoch).sample(ROWS, 30)
+
+
 LOADERS = {
     "shuffled": lambda: DataLoader(ROWS, 4, shuffle=True),
     "sequential": lambda: DataLoader(ROWS, 4),
@@ -55,13 +81,18 @@ LOADERS = {
     "batch sampler": lambda: DataLoader(ROWS, batch_sampler=EvenAndOdd()),
     "stream": lambda: DataLoader(Stream(), 4),
     "collated": lambda: list(torch.tensor(ROWS).split(2)),
+    "own epochs": lambda: OwnLoaderWithEpochs(list(ROWS), 2),
+    "own sampler": lambda: OwnLoader(ROWS, batch_sampler=BatchSamplerShard()),
+    "own generator": lambda: OwnLoader(ROWS, 2, True, generator=torch.Generator().manual_seed(random.randrange(99))),
+    "foreign shard": lambda: DataLoader(ROWS, batch_sampler=BatchSamplerShard()),
 }
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("kind", LOADERS)
 def test_parts_of_changing_shares_make_up_each_batch_and_an_epoch_is_one_pass(kind):
-    recipe = propose_recipe(ExampleSource(LOADERS[kind]()), nn.Identity(), 1, 5 if kind == "collated" else 3)
+    source = ExampleSource(LOADERS[kind]())
+    recipe = propose_recipe(source, nn.Identity(), 1, 3 if source.microbatch == 4 else 5)
 
     def open_loader(share, rank=0, size=1):
         return PartLoader(JobOrder(ExampleSource(LOADERS[kind]()), recipe), share, SiteProcesses(rank, size), 0)
@@ -242,6 +273,32 @@ def test_sites_with_equally_much_data_learn_of_the_option_once(choice, rows, cou
 def test_batches_that_cannot_be_divided_are_refused_before_training(options, message):
     with pytest.raises(UsageError, match=message):
         train(hook=lambda *_: pytest.fail("It trains."), join=dist.HashStore(), **options)
+
+
+@pytest.mark.parametrize("escape", ["from the start", "after a look", "no escape"])
+def test_loop_that_leaves_its_prepared_loader_is_refused_or_told(escape, recwarn):
+    def run(name):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters())
+        with anabranch.spread(model, optimizer, "averaging --every 2", site=name, **options) as replica:
+            prepared = replica.prepare(loader := DataLoader(ROWS, 8))
+            if escape == "after a look":
+                next(iter(prepared))
+            ahead = list(prepared) if escape == "no escape" else loader
+            for rows in ahead:
+                model(FEATURES[rows, :6]).mean().backward()
+                optimizer.step()
+            for _ in prepared if escape == "no escape" else ():
+                for _ in range(2):
+                    optimizer.step()
+
+    coordinator = Coordinator()
+    options = {"join": coordinator.address, "start_sites": 2, "split_batches": True}
+    errors = [each.exception(scale_timeout(60)) for each in [start(run, "a"), start(run, "b")]]
+    assert [isinstance(x, UsageError) and "skip_first_batches" in str(x) for x in errors if x] == (
+        [True, True] if escape == "from the start" else []
+    )
+    assert any("skip_first_batches" in str(each.message) for each in recwarn) == (escape == "after a look")
 
 
 def test_loop_that_hides_its_loader_is_refused():

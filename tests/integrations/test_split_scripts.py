@@ -76,7 +76,9 @@ def test_sites_take_the_examples_of_a_lone_site_and_end_equal_after_a_kill(launc
         ("accelerate", 2),
         ("trainer", 2),
         ("accumulation", 2),
+        ("unequal", 1),
         ("dpo", 1),
+        ("pytorch_lightning", 1),
         ("lightning", 1),
         ("lightning", 2),
     ],
@@ -88,6 +90,13 @@ def test_sgd_with_a_mean_in_each_step_gives_the_weights_and_logs_of_a_lone_site(
         return  # Its own mean over the processes assumes that they have equal batches.
     assert east["logs"] == pytest.approx(alone["logs"], rel=1e-5)
     assert west["logs"] == pytest.approx(alone["logs"], rel=1e-5)
+
+
+@pytest.mark.parametrize("framework", ["unequal"])
+def test_trainer_that_joins_late_with_another_accumulation_gives_the_weights_of_a_lone_site(launch, tmp_path):
+    east, _, alone = read_results([launch("exact late", name) for name in ("east", "west")], tmp_path)
+    assert 0 < min(read_tokens(tmp_path / "west.jsonl")) < alone["steps"]
+    torch.testing.assert_close(east["weights"], alone["weights"])
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ class JoinedTrainer:
     Attributes:
         steps: The step at which the trainer ends, or 0.
         epoch_steps: The steps between the moments at which all sites end an epoch, or 0.
+        stored_divisor: The `loss_divisor` of a job with split batches, if that checkpoint has it, or 0.
     """
 
     def __init__(self, own: Length, header: Mapping[str, Any]) -> None:
@@ -44,6 +45,7 @@ class JoinedTrainer:
         length = self._stored["length"] if self._is_resumed else own
         self.steps = int(length[0])
         self.epoch_steps = int(length[1])
+        self.stored_divisor = int(self._stored.get("loss divisor", 0))
         self._evaluated = -1
         self._has_reported_repeat = False
 
@@ -62,7 +64,9 @@ class JoinedTrainer:
         """Return the entry "job" of a checkpoint's header."""
         length = {"own": list(self.own), "length": [self.steps, self.epoch_steps]}
         sites = {"sites": self._progress.describe_sites(), "changed": self._progress.list_changed_parameters()}
-        return length | {"reorders": self._reorders, **sites}
+        split = self._progress.split
+        divisor = {"loss divisor": split.loss_divisor} if split else {}
+        return length | {"reorders": self._reorders, **sites, **divisor}
 
     def enter(self, replica: Spread) -> None:
         """Agree on the length, now that `replica` has the state with which it will train. Collective."""

@@ -1,18 +1,16 @@
 """A callback that runs a distributed strategy in Lightning's `Trainer`."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import StochasticWeightAveraging
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
-from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -20,12 +18,18 @@ from anabranch.errors import UsageError
 from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites, read_header
 from anabranch.integrations.compat import find_averaged_model
 from anabranch.integrations.joined import JoinedTrainer
+from anabranch.integrations.lightning_packages import find_classes
 from anabranch.integrations.lightning_site import LightningSite, measure_length
 from anabranch.integrations.lightning_split import LightningSplit
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.notices import notice
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback, LightningModule, Trainer
+else:
+    Callback = type("Callback", find_classes("Callback"), {"__module__": __name__})  # A trainer looks for its own.
 
 __all__ = ["SpreadCallback"]
 
@@ -38,7 +42,8 @@ class SpreadCallback(Callback):
     """A callback that makes Lightning's `Trainer` synchronize its ranks with a strategy such as DiLoCo instead of DDP.
 
     Validation and checkpoints use the synchronized model (see `Spread.synchronized`). A checkpoint also holds the state
-    of every rank, from which `fit(ckpt_path=...)` continues.
+    of every rank, from which `fit(ckpt_path=...)` continues. The trainer may be from `lightning` or from
+    `pytorch_lightning`.
 
     Args:
         strategy: The name of a strategy, such as "diloco", or a strategy object. See `anabranch.spread`.
@@ -76,7 +81,8 @@ class SpreadCallback(Callback):
         """Reject Lightning strategies that do not keep the full model on every rank."""
         self._loaded = None
         strategy = trainer.strategy
-        if isinstance(strategy, DeepSpeedStrategy) or not isinstance(strategy, DDPStrategy | SingleDeviceStrategy):
+        supported = find_classes("strategies.DDPStrategy", "strategies.SingleDeviceStrategy")
+        if isinstance(strategy, find_classes("strategies.DeepSpeedStrategy")) or not isinstance(strategy, supported):
             raise UsageError(
                 f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer. "
                 + SHARDING_REMEDY
@@ -84,7 +90,7 @@ class SpreadCallback(Callback):
 
     def on_load_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Remember each rank's strategy state from `checkpoint`, so that `on_train_start` can restore it."""
-        if trainer.state.fn == TrainerFn.FITTING and checkpoint.get("global_step"):
+        if trainer.state.fn == "fit" and checkpoint.get("global_step"):
             self._loaded = checkpoint.get(_KEY, [])
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
@@ -129,7 +135,7 @@ class SpreadCallback(Callback):
         attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
         attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
         for callback in trainer.callbacks:
-            if isinstance(callback, StochasticWeightAveraging):
+            if isinstance(callback, find_classes("callbacks.StochasticWeightAveraging")):
                 attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
         if job:
             with attachment.aborting():

@@ -10,13 +10,12 @@ from itertools import islice
 from typing import Any
 from warnings import catch_warnings
 
-from lightning.pytorch.utilities.data import sized_len
-
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.lightning_split import LightningSplit
+from anabranch.integrations.samplers import find_length
 from anabranch.integrations.spread.batches import Shuffler
 
 
@@ -205,7 +204,7 @@ class LightningSite:
         yield
         trainer = self._trainer
         loaders = compat.get_loaders(self._epoch.val_loop).flattened
-        examples = sum(sized_len(getattr(loader, "dataset", loader)) or 1 for loader in loaders)
+        examples = sum(find_length(getattr(loader, "dataset", loader)) or 1 for loader in loaders)
         self._average(compat.get_epoch_metrics(trainer), examples, "mean")
 
     @contextmanager

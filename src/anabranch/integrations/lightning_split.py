@@ -8,11 +8,10 @@ import inspect
 import math
 from typing import Any
 
-from lightning.pytorch.callbacks import GradientAccumulationScheduler
-
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.lightning_packages import find_classes
 from anabranch.integrations.samplers import find_length
 from anabranch.integrations.split.loader import Microbatch
 from anabranch.integrations.split.loop import propose_recipe
@@ -125,7 +124,7 @@ def _find_source(trainer: Any) -> ExampleSource:
         problem = "the trainer has a collection of loaders. Pass one DataLoader"
     elif "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
         problem = "training_step reads them itself. Let it take a batch"
-    elif any(isinstance(callback, GradientAccumulationScheduler) for callback in trainer.callbacks):
+    elif any(isinstance(x, find_classes("callbacks.GradientAccumulationScheduler")) for x in trainer.callbacks):
         problem = "a GradientAccumulationScheduler changes their size. Use accumulate_grad_batches"
     else:
         return ExampleSource(loaders.iterables, trainer.world_size)

@@ -41,7 +41,7 @@ def find_length(loader: object) -> int:
     """Return the length of `loader`, or 0 if it has none."""
     try:
         return len(loader) if isinstance(loader, Sized) else 0
-    except TypeError:  # a DataLoader of a stream
+    except (TypeError, NotImplementedError):  # a stream, or a DataLoader of one
         return 0
 
 

@@ -32,7 +32,8 @@ from anabranch.integrations.joined import JoinedTrainer
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.schedule import advance_scheduler
-from anabranch.integrations.trainer_split import TrainerSplit
+from anabranch.integrations.trainer_padding import ignore_padding, pad_step
+from anabranch.integrations.trainer_split import TrainerSplit, set_loss_divisor
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
@@ -100,6 +101,7 @@ class TrainerSite:
         self._loader = loader
         self._first_step = trainer.state.global_step
         self._skipped = 0
+        self._has_skipped_in_epoch = False
         self._began = time.time()
         self._last_step: int | None = None
         self._examples: int | None = None  # of an evaluation whose metrics have yet to be shared
@@ -111,6 +113,7 @@ class TrainerSite:
         self._shufflers = job.make_shufflers([loader], attachment.undo, trainer.args.data_seed or trainer.args.seed)
         if job.steps != job.own.steps:
             self._change_length()
+        ignore_padding(attachment, trainer)
         attachment.intercept(trainer, RUN_EPOCH, self._run_or_skip_epoch)
         attachment.intercept(trainer, "get_batch_samples", self._get_or_skip_batches)
         attachment.intercept(trainer, "evaluation_loop", self._count_examples)
@@ -199,6 +202,7 @@ class TrainerSite:
             if self._split:  # The trainer must not read or reseed its own loader.
                 unread: Any = range(arguments["steps_in_epoch"])
                 arguments["train_dataloader"] = DataLoader(unread)
+            self._has_skipped_in_epoch = False
             run_epoch(**arguments)
             return
         self._skip(min(end, reached) - trainer.state.global_step)
@@ -207,18 +211,34 @@ class TrainerSite:
             self._evaluate_and_save()
 
     def _get_or_skip_batches(self, get_batches: Any, *args: Any, **kwargs: Any) -> Any:
-        batches = None if self._split else get_batches(*args, **kwargs)
+        batches: Any = None if self._split else get_batches(*args, **kwargs)
         if not self._is_behind:
             self._job.skip_idle_step()
         if self._is_behind:
             self._skip(1)
+            self._has_skipped_in_epoch = True
             self._end_skipping()
             return [], None
         if self._trainer.control.should_training_stop:
             return [], None
-        if batches:
-            self._count_tokens(batches[1])
-        return self._split.get_batches(get_batches, *args) if self._split else batches
+        entries, tokens = self._split.get_batches(get_batches, *args) if self._split else batches
+        if not self._split:
+            self._count_tokens(tokens)
+            self._equalize_scale()
+        if entries and self._has_skipped_in_epoch:  # The trainer's count no longer shows a short last step.
+            entries = pad_step(entries, self._trainer.args.gradient_accumulation_steps)
+        return entries, tokens
+
+    def _equalize_scale(self) -> None:
+        """Keep the accumulation from shrinking a gradient of added batches, if that is averaged with other sites'."""
+        replica = self._attachment.replica
+        divisor = self._trainer.accelerator.gradient_accumulation_steps
+        if divisor != 1 and (capabilities_of(replica.strategy).shares_gradients or get_progress(replica).is_exact):
+            set_loss_divisor(self._attachment, self._trainer, 1)
+            self._job.warn(
+                f"This release of transformers divides the gradients twice by the accumulation of {divisor}. The sites "
+                "average theirs, so they divide only once, as later releases do."
+            )
 
     def _count_tokens(self, tokens: Any) -> None:
         """Let an exact step of added batches count by the `tokens` by which the trainer divides its loss, if any."""

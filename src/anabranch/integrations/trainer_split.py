@@ -1,7 +1,7 @@
 """Split batches in transformers' `Trainer`.
 
 The Trainer finds the end of a step by counting its microbatches. So it still gets as many entries as it asks for. All
-but the last are empty, and the last has all microbatches of this process.
+but the last are padding, and the last has all microbatches of this process.
 """
 
 import math
@@ -17,9 +17,10 @@ from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.split.loader import Microbatch
-from anabranch.integrations.split.loop import check_one_microbatch, propose_recipe
+from anabranch.integrations.split.loop import LossDivisor, check_one_microbatch, propose_recipe
 from anabranch.integrations.split.source import ExampleSource
 from anabranch.integrations.spread.handle import get_progress
+from anabranch.integrations.trainer_padding import pad_step
 
 _IGNORED_LABEL = -100
 _LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
@@ -49,13 +50,20 @@ class TrainerSplit:
         self._items = 0.0  # of the whole site in the present step
         self._losses = list[tuple[int, Tensor, float]]()  # each step since the last log, its loss and its items
 
-    def attach(self, attachment: Attachment) -> None:
-        """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective."""
+    def attach(self, attachment: Attachment, stored_divisor: int) -> None:
+        """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective.
+
+        `stored_divisor` is the job's `loss_divisor` in the checkpoint from which the trainer resumes, or 0.
+        """
         self._progress = get_progress(attachment.replica)
         assert self._progress.split is not None
         self._split = self._progress.split
         self._progress.confirm_entry()
-        self._loader = self._split.open(self._source, self._own)
+        divisor = LossDivisor(self._trainer.accelerator.gradient_accumulation_steps, is_settled=False)
+        if stored_divisor:
+            divisor = LossDivisor(stored_divisor, is_settled=True)
+        self._loader = self._split.open(self._source, self._own, divisor=divisor)
+        set_loss_divisor(attachment, self._trainer, self._split.loss_divisor)
         attachment.undo.callback(self._loader.close)
         if self._own.group > 1:
             check_one_microbatch(self._own, self._loader.order.recipe)
@@ -64,7 +72,7 @@ class TrainerSplit:
         attachment.intercept(self._trainer, compat.COUNT_INPUT_TOKENS, _add_over_entry)
         attachment.wrap(self._trainer, compat.LOG_SAVE_EVALUATE, self._logging)
 
-    def get_batches(self, get_batch_samples: Any, _: object, count: int, *args: Any) -> tuple[list[_Entry], Any]:
+    def get_batches(self, get_batch_samples: Any, _: object, count: int, *args: Any) -> tuple[list[Any], Any]:
         """Return `count` entries for the trainer's next step, and the tokens that `get_batch_samples` counts."""
         parts = self._read_step(count)
         counted = (part.inputs if part.weight else _without_labels(part.inputs) for part in parts)
@@ -83,7 +91,7 @@ class TrainerSplit:
             # A part without any labels has the loss 0 / 0, although the whole batch may have some.
             parts = [part._replace(weight=weight if part.weight and self._items else 0.0) for part in parts]
         self._split.count_items(self._items)
-        return [*(_Entry() for _ in range(count - 1)), _Entry(parts)], tokens
+        return pad_step([_Entry(parts)], count), tokens
 
     def _read_step(self, count: int) -> list[Microbatch]:
         step = self._trainer.state.global_step
@@ -100,8 +108,6 @@ class TrainerSplit:
         trainer = self._trainer
         accelerator = trainer.accelerator
         total = torch.zeros((), device=trainer.args.device)
-        if not entry:
-            return total
         trainer.current_gradient_accumulation_steps = len(entry)
         for part in entry:
             accelerator.sync_gradients = part is entry[-1]
@@ -139,6 +145,18 @@ class TrainerSplit:
             totals.update(answer)
         if means := [totals[f"loss {x}"] / totals[f"items {x}"] for x in steps.elements() if totals[f"items {x}"]]:
             compat.set_unlogged_loss(self._trainer, sum(means) / len(means) * steps.total())
+
+
+def set_loss_divisor(attachment: Attachment, trainer: Any, divisor: int) -> None:
+    """Let Accelerate divide each loss of `trainer` by `divisor`, for as long as `attachment` lasts.
+
+    The trainer has by then divided by its accumulation. Up to transformers 5.5.0, it lets Accelerate do so again.
+    """
+    accelerator = trainer.accelerator
+    attachment.undo.callback(
+        setattr, accelerator, "gradient_accumulation_steps", accelerator.gradient_accumulation_steps
+    )
+    accelerator.gradient_accumulation_steps = divisor
 
 
 def _add_over_entry(count: Any, entry: Any) -> Any:

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
+import transformers
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
@@ -16,9 +17,7 @@ from anabranch.integrations.attachment import (
     names_sites,
     read_header,
 )
-from anabranch.integrations.compat import (
-    RUN_EPOCH,
-)
+from anabranch.integrations.compat import RUN_EPOCH
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
@@ -59,6 +58,11 @@ class SpreadCallback(TrainerCallback):
     @yielding_to_fields(spread)
     def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
+        if names_sites(options) and not hasattr(Trainer, RUN_EPOCH):
+            raise UsageError(
+                f"A Trainer that is a site needs transformers 5.3 or newer, but {transformers.__version__} is "
+                'installed. Run: pip install "transformers>=5.3"'
+            )
         self._attachment: Attachment | None = None
         self._tokens_seen: int | None = None
         self._site: TrainerSite | None = None
@@ -104,8 +108,6 @@ class SpreadCallback(TrainerCallback):
         job = None
         split = None
         if names_sites(settings.options):
-            if not hasattr(trainer, RUN_EPOCH):
-                raise UsageError("SpreadCallback with store or survive needs a newer Trainer. Upgrade transformers.")
             header = read_header(_read_state(checkpoint, args.process_index))
             job = JoinedTrainer(Length(state.max_steps, epoch_steps, args.max_steps > 0), header)
             split = TrainerSplit(trainer, loader) if settings.options.get("split_batches") else None
@@ -131,7 +133,7 @@ class SpreadCallback(TrainerCallback):
         if job:
             with attachment.aborting():
                 if split:
-                    split.attach(attachment)
+                    split.attach(attachment, job.stored_divisor)
                 job.enter(attachment.replica)
                 self._site = TrainerSite(attachment, job, call, loader, split)
 

@@ -35,6 +35,7 @@ class SplitOrder:
         if split.recipe is None:
             self._loader = split.open(source, proposal)
             check_one_microbatch(proposal, self._loader.order.recipe)
+            split.unused_parts = 0
         else:
             self._loader = split.open_further(source, number)
         self.length = self._loader.order.length if source.length else 0

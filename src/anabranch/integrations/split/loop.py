@@ -2,8 +2,9 @@
 
 import time
 import zlib
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -18,12 +19,20 @@ from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.formatting import format_count
+from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import is_batch_norm
 
 _SEEDS = 1 << 32
 _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
 _REPORT_SECONDS = 60.0
+
+
+class LossDivisor(NamedTuple):
+    """The `value` by which a framework divides each gradient beyond its mean. The job's own `is_settled`."""
+
+    value: int
+    is_settled: bool
 
 
 def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:
@@ -57,8 +66,10 @@ class LoopSplit:
         share: The site's part of each batch, in the recipe's groups.
         state: The recipe, as the strategy's state has it for checkpoints and newcomers. It is zero until it is known.
         recipe: The job's recipe, once the loop has named its loader.
+        loss_divisor: That of the first site's framework, once the loop has named its loader, or else 0.
         weight: The factor on the gradients of the present microbatch.
         rates: The factor on the learning rates.
+        unused_parts: The parts that a user's own loop has read, less its steps. It is None where nothing counts them.
     """
 
     def __init__(self, sites: ElasticGroup | None, processes: SiteProcesses | None) -> None:
@@ -67,7 +78,11 @@ class LoopSplit:
         self.share = BatchShare(0, 1)
         self.state = torch.zeros(1, 1, len(Recipe._fields), dtype=torch.int64, device="cpu")
         self.recipe: Recipe | None = None
+        self.loss_divisor = 0
         self._seed = zlib.crc32(sites.membership.name.encode()) if sites else 0
+        self.unused_parts: int | None = None
+        self._is_in_part = False
+        self._has_stepped = False
         self._first_microbatch = 1
         self._reported_count = 0
         self._reported_at = time.monotonic()
@@ -78,10 +93,12 @@ class LoopSplit:
         self.weight = GradientWeight(module, undo)
         self.rates = RaisedRates(optimizers, lambda: self._sites.rate_factor if self._sites else 1.0, undo)
 
-    def open(self, source: ExampleSource, proposal: Recipe, limit: int | None = None) -> PartLoader:
+    def open(
+        self, source: ExampleSource, proposal: Recipe, limit: int | None = None, divisor: LossDivisor | None = None
+    ) -> PartLoader:
         """Agree on the recipe, given the site's `proposal`, and return the loader of its part of `source`. Collective.
 
-        A pass takes at most `limit` microbatches of the whole site.
+        A pass takes at most `limit` microbatches of the whole site. With a `divisor`, the sites agree on that too.
         """
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal))
@@ -93,7 +110,7 @@ class LoopSplit:
                 "all of them the whole data, with a DistributedSampler or none, or remove split_batches."
             )
         proposal = proposal._replace(checksum=order.hash_data())
-        recipe = self._agree(proposal)
+        recipe = self._agree(proposal, divisor)
         if recipe != proposal:
             order = JobOrder(source, recipe, limit)
         self._first_microbatch = source.microbatch
@@ -123,17 +140,22 @@ class LoopSplit:
     def _make_loader(self, order: JobOrder) -> PartLoader:
         return PartLoader(order, self.share, self.processes, self._seed)
 
-    def _agree(self, proposal: Recipe) -> Recipe:
-        is_known = bool(self.state.any())
-        values = self.state.flatten().tolist() if is_known else list(proposal)
+    def _agree(self, proposal: Recipe, divisor: LossDivisor | None) -> Recipe:
+        is_settled = bool(self.state.any())
+        values = self.state.flatten().tolist() if is_settled else list(proposal)
+        if divisor:  # It is no part of the state that a newcomer receives, so that one must ask for it.
+            values.append(divisor.value)
+            is_settled &= divisor.is_settled
         if self._sites:
-            values = self._sites.membership.agree_on_recipe(values, is_settled=is_known)
-        are_counts = len(values) == len(proposal) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
-        if not (are_counts and all(values[: Recipe._fields.index("seed")])):
+            values = self._sites.membership.agree_on_recipe(values, is_settled=is_settled)
+        size = len(proposal)
+        are_counts = len(values) in (size, size + 1) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
+        if not (are_counts and all(values[: Recipe._fields.index("seed")]) and all(values[size:])):
             raise make_definition_error("its batch is invalid")
-        recipe = Recipe(*values)
+        recipe = Recipe(*values[:size])
         self.recipe = recipe
-        self.state.copy_(self.state.new_tensor(values))
+        self.loss_divisor = values[size] if values[size:] else 1
+        self.state.copy_(self.state.new_tensor(recipe))
         self.share.batch = recipe.batch // recipe.group
         self.share.least = recipe.least
         if self._sites:
@@ -142,6 +164,17 @@ class LoopSplit:
             self.share.positions = range(self.share.batch)
         return recipe
 
+    @contextmanager
+    def handing_out(self) -> Iterator[None]:
+        """Wrap the time for which a user's own loop has one part. It may take several steps on that."""
+        if self.unused_parts is not None:
+            self.unused_parts += 1
+        self._is_in_part = True
+        try:
+            yield
+        finally:
+            self._is_in_part = False
+
     def check_step(self) -> None:
         """Raise a `UsageError` unless the step that now begins has a part of one of the job's batches."""
         if self.recipe is None:
@@ -149,6 +182,7 @@ class LoopSplit:
                 "With split_batches, Anabranch must see the loader, but the loop has taken a step without that. Write "
                 "loader = replica.prepare(loader), or iterate over replica.batches(loader)."
             )
+        self._check_part_was_read()
         if not self.state.any():  # The state has come from a site that had yet to name its loader.
             self.state.copy_(self.state.new_tensor(self.recipe))
         if tuple(self.state.flatten().tolist()) != self.recipe:
@@ -156,6 +190,30 @@ class LoopSplit:
                 "This site now has a state with other batches, data or seeds than it began with. Start it again, and "
                 "call any load_state_dict before prepare or batches."
             )
+
+    def _check_part_was_read(self) -> None:
+        """Refuse or report a step of a user's own loop for which no part of a batch was handed out."""
+        unused = self.unused_parts
+        if unused is None or self._sites is None:
+            return
+        self.unused_parts = max(0, unused - 1)
+        is_first = not self._has_stepped
+        self._has_stepped = True
+        if unused or self._is_in_part:
+            return
+        cause = (
+            "Take all batches from that loader, and not from the original one or from skip_first_batches. With out=, "
+            "or after replica.load_state_dict, it resumes at the job's step by itself."
+        )
+        if is_first and self.share.fraction < 1:
+            raise UsageError(
+                f"The sites cannot divide the batches, because the loop has not read its prepared loader. {cause}"
+            )
+        self.unused_parts = None
+        notice(
+            "The loop has taken a step without a new batch from its prepared loader. Unless it repeats an earlier one, "
+            f"each site trains on the whole batch. {cause}"
+        )
 
     def count_items(self, items: float) -> None:
         """Let the site's next step count by that many more `items`, the examples or tokens of its loss."""

@@ -1,6 +1,7 @@
 """The examples behind a user's loader, before it divides them among processes and collates them."""
 
 import copy
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -24,6 +25,11 @@ class _Stream(IterableDataset[Any]):
     def __len__(self) -> int:
         return find_length(self._batches)
 
+    def set_epoch(self, epoch: int) -> None:
+        for owner in (self._batches, getattr(self._batches, "dataset", None)):
+            if hasattr(owner, "set_epoch"):
+                owner.set_epoch(epoch)
+
 
 class ExampleSource:
     """The examples of `loader`, which is that of one of a site's `processes`.
@@ -43,7 +49,8 @@ class ExampleSource:
 
     def __init__(self, loader: Any, processes: int = 1) -> None:
         inner = getattr(loader, "base_dataloader", loader)  # inside Accelerate's wrapper
-        if inner is loader and getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
+        is_opaque = inner is loader and getattr(type(loader), "__iter__", None) is not DataLoader.__iter__
+        if is_opaque:
             batches: Any = loader if isinstance(loader, Sequence | Tensor) else _Stream(loader)
             inner = DataLoader(batches, batch_size=None, collate_fn=lambda batch: batch)
         self.options = get_loader_options(inner)
@@ -55,7 +62,7 @@ class ExampleSource:
         self.has_own_batches = not (is_regular or self.is_collated)
         self.drops_last = is_regular and sampler.drop_last
         self._sampler = sampler.sampler if is_regular else sampler
-        self._samplers = [self._sampler, *iter_samplers(self._sampler)]
+        self._samplers = [self._sampler, *iter_samplers(loader if is_opaque else self._sampler)]
         self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in list_seed_names(x)]
         self._epochs = [(x, "epoch", x.epoch) for x in self._samplers if "epoch" in getattr(x, "__dict__", ())]
         self.length = find_length(self.dataset if self.is_stream else self._sampler)
@@ -130,7 +137,8 @@ def _start_seeded_worker(start: Callable[[int], None] | None, number: int) -> No
 
 
 def _is_shard(owner: object) -> bool:
-    return type(owner).__name__ in ("BatchSamplerShard", "IterableDatasetShard")  # Accelerate is optional.
+    accelerate = sys.modules.get("accelerate.data_loader")  # It is optional, and other tools use the same names.
+    return accelerate is not None and isinstance(owner, accelerate.BatchSamplerShard | accelerate.IterableDatasetShard)
 
 
 def _undivide(sampler: Any) -> Any:

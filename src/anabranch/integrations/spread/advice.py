@@ -1,7 +1,5 @@
 """The advice to split the batches, for sites that each add a batch of what seems to be the same data."""
 
-from contextlib import suppress
-
 from anabranch.integrations.samplers import find_length
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.status import announce
@@ -20,8 +18,7 @@ class SplitAdvice:
         batch = self._sites.steps.batch or getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
         if isinstance(batch, int) and batch > 1 and not self._examples:
             # Reading an example could change the result of a loop that has not asked for it.
-            with suppress(NotImplementedError):
-                self._examples = find_length(getattr(loader, "dataset", None))
+            self._examples = find_length(getattr(loader, "dataset", None))
             self._sites.membership.report_examples(self._examples)
 
     def give_once(self) -> None:

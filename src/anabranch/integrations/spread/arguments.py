@@ -38,6 +38,8 @@ DEFAULT_STRATEGY = DefaultStr("allreduce")
 """The default of `spread` and the callbacks. Unlike an explicit "allreduce", it yields to "auto" for sites."""
 
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
+YIELDED_STEPS = "yielded steps"
+"""The option with a `steps` that has set a field of an imported strategy. Release 0.5 took it for the length."""
 _OF_LOCAL_STEPS = ("every", "fragments", "delay", "outer_learning_rate", "outer_momentum")
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -59,6 +61,8 @@ def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
             with using_python_option_names():
                 for name in _find_field_keywords(strategy, keywords, names - PRIOR_KEYWORDS):
                     keywords[FIELD_PREFIX + name] = keywords.pop(name)
+                    if name == "steps" and not receivers and isinstance(split_keywords(strategy)[0], str):
+                        keywords[YIELDED_STEPS] = keywords[FIELD_PREFIX + name]
             return function(*args, **keywords)
 
         return cast(F, call)

@@ -210,7 +210,8 @@ class LoopCheckpoints:
             if self._progress.steps > saved:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
         set_random_states(content["random"], self._device)
-        self._progress.restore(content["order"], saved, content.get("place", {}))
+        place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Release 0.5 stored none.
+        self._progress.restore(content["order"], saved, place)
         if self._progress.passes.lengths:
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:

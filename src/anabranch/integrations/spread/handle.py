@@ -91,6 +91,7 @@ class Spread:
         averages: "Averages | None" = None,
         places: Collection[object] = (),
         split_batches: bool | None = None,
+        default_steps: int = 0,
     ) -> None:
         self.comm = comm
         self.strategy = strategy
@@ -102,6 +103,7 @@ class Spread:
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._checkpoints: LoopCheckpoints | None = None
         self._finished = False
+        self._default_steps = default_steps
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
@@ -275,7 +277,9 @@ class Spread:
         """
         self._check_connected("batches")
         if not self._setup.events.total_steps:
-            raise UsageError("batches needs the length of the job. Pass steps to spread.")
+            if not (type(self._default_steps) is int and self._default_steps > 0):
+                raise UsageError("batches needs the length of the job. Pass steps to spread.")
+            self._progress.set_length(self._default_steps)
         return self._progress.iter_batches(loader)
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
@@ -594,7 +598,8 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             replica._checkpoints.start(arguments, replica.strategy, replica._undo)
         if site and site.generators:
             has_resumed = bool(arguments and arguments.plan.resumes)
-            site.generators.separate(runners[0].flat.parameters[0].device, has_restored_torch=has_resumed)
+            device = runners[0].flat.parameters[0].device
+            site.generators.separate(device, setup.optimizers, has_restored_torch=has_resumed)
         if site:
             from anabranch.integrations.spread.other_optimizers import watching_other_optimizers
 

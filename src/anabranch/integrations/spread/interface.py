@@ -20,6 +20,7 @@ from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.integrations.spread.arguments import (
     DEFAULT_STRATEGY,
+    YIELDED_STEPS,
     check_examples,
     check_optimizers,
     check_split,
@@ -194,6 +195,7 @@ def spread(
         (0, 1)
     """
     with using_python_option_names():
+        yielded_steps = options.pop(YIELDED_STEPS, 0)
         renamed = {"backend": backend, "world": world, "min_sites": min_sites, "min_replicas": min_replicas}
         options = to_stored_options(renamed | options, {"world": "auto"})
         world = options.pop("world")
@@ -334,6 +336,7 @@ def spread(
                 averages=copies,
                 places=places,
                 split_batches=split_batches,
+                default_steps=yielded_steps,
             )
             if managed or joined or split_batches:
                 start_managing(replica, managed, joined)

@@ -3,7 +3,7 @@
 import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -90,7 +90,20 @@ class LoopProgress:
 
         self.schedules = list(schedules)
         if self._setup.site_processes:
-            self._plateaus = [SharedPlateau(x.plateau, self.workers, find_step, undo) for x in schedules if x.plateau]
+            plateaus = [each.plateau for each in schedules if each.plateau]
+            if plateaus and not self._setup.elastic_group:
+                self._setup.events.may_poll = True
+                self.workers.refuse_poll = self._runners[0].refuse_poll
+            self._plateaus = [SharedPlateau(x, self.workers, find_step, self._can_poll, undo) for x in plateaus]
+
+    def _can_poll(self) -> bool:
+        """Return whether the sites can compare their metrics now. Fixed sites can only if all are about to."""
+        if self._setup.elastic_group:
+            return True
+        if self.has_ended or not self._setup.events.may_poll:
+            return False
+        with self._setup.guard():
+            return self._runners[0].offer_poll()
 
     @property
     def steps(self) -> int:
@@ -121,6 +134,8 @@ class LoopProgress:
         """Return the loop's place, for its checkpoint."""
         self._take_received()
         place: dict[str, Any] = {"idle_steps": [runner.idle_steps for runner in self._runners]}
+        if self._setup.open_step.waits_for_all:
+            place["waits_for_all"] = True
         if self.passes.lengths or self.split:
             place |= {"passes": self.passes.describe(), "per_pass": [x.is_per_pass for x in self.schedules]}
         return place
@@ -131,9 +146,10 @@ class LoopProgress:
         self._counted_steps = steps
         for runner, idle_steps in zip(self._runners, place.get("idle_steps", ()), strict=False):
             runner.idle_steps = 0 if self.has_ended else idle_steps
-        self._restore_passes(place)
+        self._restore_place(place)
 
-    def _restore_passes(self, place: Mapping[str, Any]) -> None:
+    def _restore_place(self, place: Mapping[str, Any]) -> None:
+        self._setup.open_step.waits_for_all = place.get("waits_for_all", False)
         if "passes" in place:
             self.passes.restore(place["passes"])
             for schedule, is_per_pass in zip(self.schedules, place["per_pass"], strict=False):
@@ -149,7 +165,7 @@ class LoopProgress:
             return
         sites.received_loop = {}
         self.seed = place["seed"]
-        self._restore_passes(place)
+        self._restore_place(place)
         for plateau, state in zip(self._plateaus, place.get("plateaus", ()), strict=False):
             self.passes.defer(partial(plateau.follow, state))
 
@@ -324,7 +340,8 @@ class LoopProgress:
         self.follow_schedules()
         self._setup.open_step.sees_batches = threading.current_thread() is self._thread
         try:
-            yield batch
+            with self.split.handing_out() if self.split else nullcontext():
+                yield batch
         finally:
             self._setup.open_step.sees_batches = False
         self.end_open_step(may_alternate=may_alternate)

@@ -40,6 +40,7 @@ class LoopEvents:
 
     total_steps: int = 0
     has_loaded_itself: bool = False  # whether the loop has called `load_state_dict`
+    may_poll: bool = False  # whether fixed sites compare the metrics of a scheduler, which may step at any time
     before_step: Callable[[], None] = lambda: None
     after_step: Callable[[], None] = lambda: None
     save: Callable[[], None] = lambda: None

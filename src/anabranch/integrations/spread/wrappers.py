@@ -149,13 +149,18 @@ def has_newly_loaded_state(optimizer: Optimizer) -> bool:
     """
     is_known = _KNOWN_STATES.get(optimizer) is optimizer.state
     _KNOWN_STATES[optimizer] = optimizer.state
+    return not is_known and has_loaded_state(optimizer)
+
+
+def has_loaded_state(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` has ever loaded the state of one that had stepped."""
     keys = [key for key in optimizer.param_groups[0] if key == "params" or key in optimizer.defaults]
     # Accelerate reloads the state of a new optimizer, and Adagrad has a state before its first step.
     states = (state for state in optimizer.state.values() if isinstance(state, dict) and state)
-    return not is_known and keys[0] != "params" == keys[-1] and any(state.get("step", 1) for state in states)
+    return keys[0] != "params" == keys[-1] and any(state.get("step", 1) for state in states)
 
 
-def _find_instances(kind: type) -> list[Any]:
+def find_instances(kind: type) -> list[Any]:
     """Return the live instances of `kind` and of its subclasses.
 
     `gc.get_objects` would also touch objects that another thread is destroying, and so corrupt the memory.
@@ -227,7 +232,7 @@ class NoSyncHook:
             self._disable_replicate(part)
         if is_compiler_loaded() and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
-            for wrapper in _find_instances(DistributedDataParallel):
+            for wrapper in find_instances(DistributedDataParallel):
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):
                     self._disable_sync(wrapper)
 

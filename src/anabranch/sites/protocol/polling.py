@@ -133,10 +133,11 @@ class Polling:
     def _may_come(self, job: Job, site: str, own: Answer) -> bool:
         if self._peers.explain_failure(site) or (job.is_finished and site not in job.roster):
             return False
-        is_ending = site in job.arrivals and job.arrivals[site].phase != REGULAR
+        arrival = job.arrivals.get(site)
+        is_in_later_round = arrival is not None and (arrival.phase != REGULAR or arrival.step > own.step)
         is_elsewhere = any(site in x.answers and x.step >= own.step for x in job.polls.values() if not x.is_closed)
         status = self._client.get_heartbeat(site).status
-        return not (is_ending or is_elsewhere or status.is_interrupted or (status.step or 0) > own.step)
+        return not (is_in_later_round or is_elsewhere or status.is_interrupted or (status.step or 0) > own.step)
 
     def _follow(self) -> Iterator[tuple[Job, float]]:
         """Yield the job at short intervals, with the seconds since any member took a step."""
