@@ -229,7 +229,8 @@ def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
         declaration: Option = member.metadata[_KEY]
         return declaration
     base_fields = (vars(base).get("__dataclass_fields__", {}).get(member.name) for base in cls.__mro__)
-    inherited = next((f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata), None)
+    declarations = (f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata)
+    inherited: Option | None = next(declarations, None)
     if inherited is None:
         return None
     return replace(inherited, default_text="", is_automatic=inherited.is_automatic and type(member.default) is int)
