@@ -175,9 +175,7 @@ class Job:
                 "--min-sites" if self.split else "--min-replicas",
                 len(shares) - 1,
             ]
-        names = name_sites([each.batch for each in shares])
-        if self.split:  # All sites read all data.
-            names = [f"site-{site}" for site in range(len(shares))]
+        names = name_sites([each.batch for each in shares], is_split=bool(self.split))
         for site, (share, name) in enumerate(zip(shares, names, strict=True)):
             options = [*training[site], "--join", self.coordinator or COORDINATOR, *required, "--site", name]
             options += ["--token-file", f"site-{site}.token"] if self.relay else []

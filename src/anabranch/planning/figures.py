@@ -108,7 +108,8 @@ class PlanSite:
     """The part that one of several unequal sites has in the recommended strategy.
 
     Attributes:
-        name: Its `--site` in the rows that add batches, which selects its share of the data.
+        name: Its `--site` in the rows that add batches, which selects its share of the data. If all rows split their
+            batches, its `--site` in those, such as "site-0".
         device: Name of its GPUs, or "CPU".
         devices: Number of its GPUs or CPU processes.
         nodes: Number of its nodes.

@@ -29,6 +29,7 @@ from anabranch.planning.result import Plan
 from anabranch.planning.search import list_searched
 from anabranch.planning.sites import name_sites
 from anabranch.planning.topology import RelayLink
+from anabranch.planning.verdict import find_best
 from anabranch.planning.workers import find_slowest, find_smallest
 from anabranch.simulation.cluster import Cluster, checks
 from anabranch.sites import Coordinator, is_relay_address, parse_relay_address
@@ -231,7 +232,21 @@ def plan(
     groups = [{label: parsed} for label, parsed in named.items()] or [*map(parse_strategies, list_searched(num_steps))]
     if job.has_sites and not named:
         groups.append(parse_strategies([AUTO]))
-    return _make_plan(planner, machines, groups, remarks, is_sorted=strategies is None, has_curves=curves)
+    result = _make_plan(planner, machines, groups, remarks, is_sorted=strategies is None, has_curves=curves)
+    _report_split_batches(result)
+    return result
+
+
+def _report_split_batches(result: Plan) -> None:
+    """Tell programs that were written for added batches, as all rows of release 0.5 had, what differs for them."""
+    if (best := find_best(result)) is None or not best.shares:
+        return
+    at_equal_loss = result.site_speedup_at_equal_loss
+    notice(
+        "The recommended row splits its batches, so site_speedup compares equal steps. The key "
+        f"site_speedup_at_equal_loss is {'unknown' if at_equal_loss is None else f'{at_equal_loss:.2f}'}. For commands "
+        "that fix each site's data, accumulation and outer settings, plan another strategy than auto."
+    )
 
 
 def _make_plan(
@@ -271,7 +286,7 @@ def _make_plan(
     ]
     if is_sorted:  # One worker has no use for strategies that the user has named.
         advice += describe_one_worker(planner, lead)
-    sites = _describe_sites(planner, lead)
+    sites = _describe_sites(planner, lead, outcomes)
     alone = time_largest_site(planner)
     speedups = predict_site_speedup(planner, lead, alone) if alone and lead.row.total_seconds else None
     others += notes.describe_speedup(is_bound=speedups[1] is None) if speedups and not lead.row.shares else ()
@@ -305,13 +320,14 @@ def _make_plan(
     )
 
 
-def _describe_sites(planner: Planner, lead: Outcome) -> tuple[PlanSite, ...]:
+def _describe_sites(planner: Planner, lead: Outcome, outcomes: Sequence[Outcome]) -> tuple[PlanSite, ...]:
     """Return the part of each site in the strategy `lead`, if the sites are unequal."""
     if planner.unequal is None:
         return ()
     shares = lead.shares or planner.shares
     buffers = (lead.row.strategy_bytes or 0.0) * find_smallest(shares).topology.size
-    names = name_sites([share.batch for share in shares])
+    adds_batches = any(each.row.total_seconds and not each.row.shares for each in outcomes)
+    names = name_sites([share.batch for share in shares], is_split=bool(lead.row.shares) and not adds_batches)
     return tuple(
         PlanSite(
             name,

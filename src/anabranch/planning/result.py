@@ -10,14 +10,17 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.planning.figures import PlanFigures, PlanRow, PlanSite
 from anabranch.planning.scripts import make_scripts
 from anabranch.planning.table import format_plan
+from anabranch.planning.verdict import find_best
 from anabranch.training.run_directory import read_json, unreadable_error
 from anabranch.utils.files import check_local_path, make_folder, write_bytes, write_json
 from anabranch.utils.platforms import delete_file
 
 PLAN_FILE = "plan.json"
-PLAN_FORMAT = 5
+PLAN_FORMAT = 6
 """Format 1 has no losses, costs, commands or layouts in its rows. Format 2 has no break-evens or unequal sites.
-Format 3 has no speed-up over one site, and no commands of `join`. Format 4 has no split batches."""
+Format 3 has no speed-up over one site, and no commands of `join`. Format 4 has no split batches.
+Format 5 has no speed-up at equal loss."""
+_DERIVED_KEY = "site_speedup_at_equal_loss"  # for other readers of the file; `Plan` computes it for every format
 
 
 @dataclass(frozen=True)
@@ -57,7 +60,8 @@ class Plan(PlanFigures):
         site_speedup: How many times as fast as the largest site alone the recommended strategy is. With split batches,
             it is `alone_seconds` over the row's `total_seconds`. With added ones it compares the times to equal loss,
             for which that site's smaller batch needs fewer tokens. None if only a bound is known.
-        site_speedup_range: The lowest and the highest plausible value of that, or None and the bound.
+            `site_speedup_at_equal_loss` compares the times to equal loss in both cases.
+        site_speedup_range: The lowest and the highest plausible value of `site_speedup`, or None and the bound.
     """
 
     def __str__(self) -> str:
@@ -72,9 +76,22 @@ class Plan(PlanFigures):
             raise KeyError(f"The plan has no strategy {strategy!r}. It has {[row.strategy for row in self.rows]}.")
         return rows[0]
 
+    @property
+    def site_speedup_at_equal_loss(self) -> float | None:
+        """How many times as fast as the largest site alone the recommended strategy reaches the same loss.
+
+        With split batches, it is `alone_seconds` over the row's `equal_loss_seconds`. With added ones it is
+        `site_speedup`. None if there is one site, or if that loss is unknown or is never reached.
+        """
+        best = find_best(self)
+        if best is None or not best.shares:
+            return self.site_speedup
+        return self.alone_seconds / best.equal_loss_seconds if self.alone_seconds and best.equal_loss_seconds else None
+
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as a dict that can be written as JSON."""
-        return asdict(self) | {"bandwidth": None if self.bandwidth == math.inf else self.bandwidth}
+        bandwidth = None if self.bandwidth == math.inf else self.bandwidth
+        return asdict(self) | {"bandwidth": bandwidth, _DERIVED_KEY: self.site_speedup_at_equal_loss}
 
     def save(self, folder: str | Path) -> Path:
         """Write `plan.json` into `folder` and return its path. `anabranch report FOLDER` turns it into a page.
@@ -117,7 +134,7 @@ class Plan(PlanFigures):
             rows = tuple(PlanRow(**{key: _to_tuples(x) for key, x in row.items()}) for row in content["rows"])
             bandwidth = math.inf if content["bandwidth"] is None else content["bandwidth"]
             sites = tuple(PlanSite(**site) for site in content.get("unequal_sites", ()))
-            fields = {key: _to_tuples(value) for key, value in content.items()}
+            fields = {key: _to_tuples(value) for key, value in content.items() if key != _DERIVED_KEY}
             return cls(**fields | {"rows": rows, "unequal_sites": sites, "bandwidth": bandwidth})
         except (AttributeError, KeyError, TypeError) as error:
             raise unreadable_error(path, remedy) from error

@@ -235,13 +235,17 @@ def _divide_batch(batch: int, units: Sequence[int], seconds: Sequence[float], *,
     return max([each for each in candidates if sum(each) * _BATCH_FREEDOM >= batch] or candidates, key=rate)
 
 
-def name_sites(batches: Sequence[int]) -> list[str]:
+def name_sites(batches: Sequence[int], *, is_split: bool = False) -> list[str]:
     """Return the `--site` of each site, which gives it a part of the data in proportion to its batch.
+
+    If the sites split their batches (`is_split`), all read all data, so their names select no part.
 
     Example:
         >>> name_sites([8, 8]), name_sites([96, 32])
         (['0/2', '1/2'], ['0-2/4', '3/4'])
     """
+    if is_split:
+        return [f"site-{site}" for site in range(len(batches))]
     total = sum(batches)
 
     def measure_error(counts: list[int]) -> float:
