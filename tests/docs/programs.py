@@ -189,4 +189,5 @@ PROGRAMS: dict[str, Callable[[Sequence[str]], None]] = {
     ".": source,
     **{name: exists(name) for name in ("pytest", "ruff", "mypy", "sphinx-build")},
     **{name: exists(name) for name in (".ci/run", ".ci/full", ".ci/check", ".ci/cuda", ".ci/windows", ".ci/versions")},
+    ".ci/beside": exists(".ci/beside"),
 }

@@ -30,6 +30,7 @@ from anabranch.cli.diagnostics.facts import (
 from anabranch.errors import UsageError
 from anabranch.utils.cores import get_cpu_limits
 from anabranch.utils.launch import find_mpirun
+from anabranch.utils.packages import is_installed
 from anabranch.utils.platforms import DEV_SHM, PCI_DEVICES, SIGKILL, get_load_average, is_root, signal_group
 
 GRACE = 2.0  # seconds between asking a command to end and killing it
@@ -119,6 +120,8 @@ def inspect_installation() -> Installation:
             packages[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             packages[name] = None
+    if not is_installed("mpi4py"):  # One that cannot be found harms nothing, whatever its metadata says.
+        packages["mpi4py"] = None
     return Installation(tuple(sys.version_info[:3]), sys.prefix, packages)
 
 
