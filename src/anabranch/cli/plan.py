@@ -3,6 +3,7 @@
 import dataclasses
 import inspect
 import re
+import warnings
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from anabranch.api.report.html import write_html
 from anabranch.api.report.output import REPORT_FILE, try_writing_report
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
+from anabranch.planning.figures import SPLIT_NOTICE
 from anabranch.planning.report import build_plan_page, is_plan_report
 from anabranch.planning.result import PLAN_FILE, Plan, check_plan_replaceable
 from anabranch.planning.scripts import name_folders
@@ -26,7 +28,8 @@ from anabranch.planning.verdict import find_best
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
-from anabranch.utils.notices import reporting_replaced
+from anabranch.utils.global_state import exclusive
+from anabranch.utils.notices import Notice, reporting_replaced
 from anabranch.utils.output import print_line, print_lines
 from anabranch.utils.status import printing_status
 
@@ -142,7 +145,7 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_options(Arguments, arguments, "anabranch plan", DESCRIPTION, main_flag="--model")
     folder = Path(options.out)
     _check_output(folder)
-    make_plan = partial(inspect.unwrap(anabranch.plan), **_make_parameters(options))  # Its wrapper spells as in Python.
+    make_plan = partial(_make_plan, _make_parameters(options))
     if options.verbose:
         _print_in_full(make_plan(), options, folder)
         return 0
@@ -153,6 +156,13 @@ def main(arguments: Sequence[str]) -> int:
         plan = make_plan()
     _print_summary(plan, folder)
     return 0
+
+
+def _make_plan(parameters: dict[str, Any]) -> Plan:
+    with exclusive(warnings.catch_warnings()):
+        warnings.filterwarnings("ignore", SPLIT_NOTICE, Notice)  # The verdict says so, and must come first.
+        plan: Plan = inspect.unwrap(anabranch.plan)(**parameters)  # Its wrapper spells options as in Python.
+    return plan
 
 
 def _print_summary(plan: Plan, folder: Path) -> None:

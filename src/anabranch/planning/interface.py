@@ -18,7 +18,7 @@ from anabranch.planning.alternatives import (
 )
 from anabranch.planning.candidates import list_compared, parse_strategies
 from anabranch.planning.commands import Job, name_model
-from anabranch.planning.figures import PlanSite, rank_row
+from anabranch.planning.figures import SPLIT_NOTICE, PlanSite, rank_row
 from anabranch.planning.homes import SiteRates, list_values, parse_price, parse_rate, repeat_for_sites
 from anabranch.planning.machines import Machines, describe_machines
 from anabranch.planning.measured_steps import read_measured_steps
@@ -233,17 +233,17 @@ def plan(
     if job.has_sites and not named:
         groups.append(parse_strategies([AUTO]))
     result = _make_plan(planner, machines, groups, remarks, is_sorted=strategies is None, has_curves=curves)
-    _report_split_batches(result)
-    return result
-
-
-def _report_split_batches(result: Plan) -> None:
-    """Tell programs that were written for added batches, as all rows of release 0.5 had, what differs for them."""
     if (best := find_best(result)) is None or not best.shares:
-        return
+        return result
+    notice(text := _describe_split_keys(result))
+    return replace(result, notes=(*result.notes, text))
+
+
+def _describe_split_keys(result: Plan) -> str:
+    """Return what differs for programs that were written for added batches, which all rows of release 0.5 had."""
     at_equal_loss = result.site_speedup_at_equal_loss
-    notice(
-        "The recommended row splits its batches, so site_speedup compares equal steps. The key "
+    return (
+        f"{SPLIT_NOTICE}, so site_speedup compares equal steps. The key "
         f"site_speedup_at_equal_loss is {'unknown' if at_equal_loss is None else f'{at_equal_loss:.2f}'}. For commands "
         "that fix each site's data, accumulation and outer settings, plan another strategy than auto."
     )
