@@ -39,6 +39,7 @@ jobs:
         include:
           - { versions: oldest, python: "3.11" }
           - { versions: newest, python: "3.x" }
+          - { versions: transformers, python: "3.11" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

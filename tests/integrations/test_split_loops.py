@@ -403,10 +403,11 @@ def test_lone_lightning_trainer_keeps_its_batches_and_validations(kind, settings
     torch.testing.assert_close(site, run(), rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("is_stream", [False, True])
-def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callback(is_stream, tmp_path):
+@pytest.mark.parametrize(("is_stream", "batch"), [(False, 5), (True, 4), (True, 5)])
+def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callback(is_stream, batch, tmp_path, recwarn):
     import transformers
 
+    from anabranch.integrations.trainer_split import STEPS_AT_END_OF_STREAM
     from anabranch.integrations.transformers import SpreadCallback
 
     class Rows(IterableDataset):
@@ -418,7 +419,7 @@ def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callba
         model = Model()
         model.main_input_name = "x"
         model.layer = nn.Sequential(nn.Dropout(0.2), model.layer)
-        settings = {"per_device_train_batch_size": 5, "gradient_accumulation_steps": 4, "max_steps": 6}
+        settings = {"per_device_train_batch_size": batch, "gradient_accumulation_steps": 4, "max_steps": 6}
         settings |= {"include_num_input_tokens_seen": "all", "logging_strategy": "epoch", "save_strategy": "no"}
         arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, disable_tqdm=True, **settings)
         rows = Rows() if is_stream else make_rows("west")
@@ -427,4 +428,7 @@ def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callba
         state = trainer.state
         return flatten(model).tolist(), state.num_input_tokens_seen, [entry["step"] for entry in state.log_history]
 
-    assert run(SpreadCallback("averaging", every=2, join=dist.HashStore(), split_batches=True)) == run()
+    site = run(SpreadCallback("averaging", every=2, join=dist.HashStore(), split_batches=True))
+    may_differ = is_stream and not STEPS_AT_END_OF_STREAM
+    assert any("short last batch" in str(each.message) for each in recwarn) == may_differ
+    assert (site == run()) != (may_differ and batch == 5)  # Only batches of 5 leave a short last step.

@@ -1,6 +1,6 @@
 """Entries without any examples, which let a step of transformers' `Trainer` have fewer microbatches than it counts.
 
-Before transformers 5.27, only that count ends a step.
+Before transformers 5.27.1, only that count ends a step.
 """
 
 from typing import Any

@@ -11,6 +11,8 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
+import transformers
+from packaging.version import Version
 from torch import Tensor
 
 from anabranch.errors import UsageError
@@ -21,6 +23,10 @@ from anabranch.integrations.split.loop import LossDivisor, check_one_microbatch,
 from anabranch.integrations.split.source import ExampleSource
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.trainer_padding import pad_step
+from anabranch.utils.notices import notice
+
+STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
+"""Whether the Trainer ends a step with the last microbatch of a stream, even if it has counted too few."""
 
 _IGNORED_LABEL = -100
 _LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
@@ -47,6 +53,11 @@ class TrainerSplit:
             )
         accumulate = args.gradient_accumulation_steps if group == 1 else 1
         self._own = propose_recipe(self._source, trainer.model, args.world_size, accumulate, group)
+        if accumulate > 1 and not self._source.length and not STEPS_AT_END_OF_STREAM and args.process_index == 0:
+            notice(
+                f"Alone, transformers {transformers.__version__} takes no step on the short last batch of a stream, and "
+                "adds its gradient to the next pass. The sites take that step, as transformers 5.27.1 does."
+            )
         self._items = 0.0  # of the whole site in the present step
         self._losses = list[tuple[int, Tensor, float]]()  # each step since the last log, its loss and its items
 

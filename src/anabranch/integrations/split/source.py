@@ -27,8 +27,8 @@ class _Stream(IterableDataset[Any]):
 
     def set_epoch(self, epoch: int) -> None:
         for owner in (self._batches, getattr(self._batches, "dataset", None)):
-            if hasattr(owner, "set_epoch"):
-                owner.set_epoch(epoch)
+            if set_epoch := getattr(owner, "set_epoch", None):
+                set_epoch(epoch)
 
 
 class ExampleSource:
