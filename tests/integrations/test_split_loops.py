@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, We
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.split.loader import PartLoader
-from anabranch.integrations.split.loop import propose_recipe
-from anabranch.integrations.split.order import JobOrder
-from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.feed.job_order import JobOrder
+from anabranch.integrations.feed.part_loader import PartLoader
+from anabranch.integrations.feed.recipe import propose_recipe
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
 
@@ -105,8 +105,8 @@ def test_parts_of_changing_shares_make_up_each_batch_and_an_epoch_is_one_pass(ki
         counts = [1, 1, recipe.batch - 2] if step < 2 else [recipe.batch - 3, 2, 1]
         for number, ends in enumerate(pairwise(accumulate(counts, initial=0))):
             shares[number].positions, shares[number].place = range(*ends), (number, 3)
-        seen[step] = sorted(x for part in alone.read(0, step) for x in part.inputs.tolist())
-        parts = [loader.read(0, step) for loader in loaders]
+        seen[step] = sorted(x for part in alone.read(0, step).microbatches for x in part.inputs.tolist())
+        parts = [loader.read(0, step).microbatches for loader in loaders]
         batches = [part.inputs for each in parts for part in each if part.weight]
         assert sorted(torch.cat(batches).tolist()) == seen[step]
         assert max(map(len, batches)) <= 4
@@ -142,7 +142,7 @@ def test_groups_stay_whole():
     share = BatchShare(3, 3)
     share.positions, share.place = range(1, 3), (1, 2)
     order = JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1, group=4))
-    [part] = PartLoader(order, share, SiteProcesses(), 0).read(0, 1)
+    [part] = PartLoader(order, share, SiteProcesses(), 0).read(0, 1).microbatches
     assert part.inputs.tolist() == [4] * 4 + [5] * 4
 
 

@@ -13,9 +13,9 @@ from warnings import catch_warnings
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.lightning_split import LightningSplit
-from anabranch.integrations.samplers import find_length
 from anabranch.integrations.spread.batches import Shuffler
 
 

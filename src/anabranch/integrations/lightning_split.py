@@ -11,11 +11,11 @@ from typing import Any
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.feed.cutting import Microbatch
+from anabranch.integrations.feed.recipe import propose_recipe
+from anabranch.integrations.feed.samplers import find_length
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.lightning_packages import find_classes
-from anabranch.integrations.samplers import find_length
-from anabranch.integrations.split.loader import Microbatch
-from anabranch.integrations.split.loop import propose_recipe
-from anabranch.integrations.split.source import ExampleSource
 from anabranch.integrations.spread.handle import get_progress
 
 
@@ -34,7 +34,7 @@ class LightningSplit:
         self._accumulate = trainer.accumulate_grad_batches
         self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
         self._step = -1
-        self._parts = list[Microbatch]()
+        self._microbatches: tuple[Microbatch, ...] = ()
         self.done = False
         self.step_examples = 0.0
         self.epoch_examples = 0.0
@@ -91,14 +91,15 @@ class LightningSplit:
         index, indices = self._locate()
         if self._step != trainer.global_step:
             self._step = trainer.global_step
-            self._parts = self._loader.read(0, self._step)
-            self.step_examples = self._loader.examples
-            self._split.count_items(self.step_examples)
+            part = self._loader.read(0, self._step)
+            self._split.count_part(part)
+            self._microbatches = part.microbatches
+            self.step_examples = part.items
             self.epoch_examples += self.step_examples
-            if len(self._parts) < len(indices):  # Lightning does this only at the first index.
+            if len(self._microbatches) < len(indices):  # Lightning does this only at the first index.
                 trainer.lightning_module.on_before_zero_grad(trainer.optimizers[0])
                 trainer.lightning_module.optimizer_zero_grad(trainer.current_epoch, index, trainer.optimizers[0])
-        return index >= indices.stop - len(self._parts)
+        return index >= indices.stop - len(self._microbatches)
 
     def ends_epoch(self) -> bool:
         """Return whether the trainer's next index is the last of its epoch."""
@@ -112,10 +113,10 @@ class LightningSplit:
 
     def __next__(self) -> tuple[Any, int, int]:
         index, indices = self._locate()
-        part = self._parts[index - indices.stop]
-        self._split.weight.set(part.weight * len(indices) / len(self._parts))
+        microbatch = self._microbatches[index - indices.stop]
+        self._split.begin_microbatch(microbatch, len(self._microbatches), divisor=len(indices))
         self.done = self.ends_epoch()
-        return part.inputs, index, 0
+        return microbatch.inputs, index, 0
 
 
 def _find_source(trainer: Any) -> ExampleSource:

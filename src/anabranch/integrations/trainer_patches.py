@@ -33,7 +33,7 @@ from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.integrations.trainer_padding import ignore_padding, pad_step
-from anabranch.integrations.trainer_split import TrainerSplit, set_loss_divisor
+from anabranch.integrations.trainer_split import TrainerSplit, read_loss_tokens, set_loss_divisor
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
@@ -244,13 +244,9 @@ class TrainerSite:
         """Let an exact step of added batches count by the `tokens` by which the trainer divides its loss, if any."""
         progress = get_progress(self._attachment.replica)
         args = self._trainer.args
-        if (
-            progress.is_exact
-            and tokens is not None
-            and getattr(self._trainer, "loss_is_scaled_for_ga", None) is not False
-        ):
+        if progress.is_exact and (count := read_loss_tokens(self._trainer, tokens)) is not None:
             processes = args.world_size if args.average_tokens_across_devices else 1
-            progress.count_tokens(float(torch.as_tensor(tokens).flatten()[0]) / processes)
+            progress.count_tokens(count / processes)
 
     def _end_skipping(self) -> None:
         """Once the trainer has caught up, evaluate if that was due. The other sites may wait for its metrics."""

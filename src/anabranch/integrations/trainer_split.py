@@ -1,13 +1,14 @@
 """Split batches in transformers' `Trainer`.
 
 The Trainer finds the end of a step by counting its microbatches. So it still gets as many entries as it asks for. All
-but the last are padding, and the last has all microbatches of this process.
+but the last are padding, and the last is this process's `StepPart`.
 """
 
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -18,9 +19,9 @@ from torch import Tensor
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
-from anabranch.integrations.split.loader import Microbatch
-from anabranch.integrations.split.loop import LossDivisor, check_one_microbatch, propose_recipe
-from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.feed.cutting import StepPart, weigh_by_tokens
+from anabranch.integrations.feed.recipe import LossDivisor, check_one_microbatch, propose_recipe
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.trainer_padding import pad_step
 from anabranch.utils.notices import notice
@@ -30,10 +31,6 @@ STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
 
 _IGNORED_LABEL = -100
 _LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
-
-
-class _Entry(list[Microbatch]):
-    """The microbatches that the Trainer takes for one."""
 
 
 class TrainerSplit:
@@ -55,10 +52,9 @@ class TrainerSplit:
         self._own = propose_recipe(self._source, trainer.model, args.world_size, accumulate, group)
         if accumulate > 1 and not self._source.length and not STEPS_AT_END_OF_STREAM and args.process_index == 0:
             notice(
-                f"Alone, transformers {transformers.__version__} takes no step on the short last batch of a stream, and "
-                "adds its gradient to the next pass. The sites take that step, as transformers 5.27.1 does."
+                f"Alone, transformers {transformers.__version__} takes no step on the short last batch of a stream, "
+                "and adds its gradient to the next pass. The sites take that step, as transformers 5.27.1 does."
             )
-        self._items = 0.0  # of the whole site in the present step
         self._losses = list[tuple[int, Tensor, float]]()  # each step since the last log, its loss and its items
 
     def attach(self, attachment: Attachment, stored_divisor: int) -> None:
@@ -85,50 +81,46 @@ class TrainerSplit:
 
     def get_batches(self, get_batch_samples: Any, _: object, count: int, *args: Any) -> tuple[list[Any], Any]:
         """Return `count` entries for the trainer's next step, and the tokens that `get_batch_samples` counts."""
-        parts = self._read_step(count)
-        counted = (part.inputs if part.weight else _without_labels(part.inputs) for part in parts)
-        batches, tokens = get_batch_samples(counted, len(parts), *args)
-        parts = [part._replace(inputs=x) if part.weight else part for part, x in zip(parts, batches, strict=True)]
-        processes = self._split.processes
-        if tokens is None or getattr(self._trainer, "loss_is_scaled_for_ga", None) is False:
-            self._items = self._loader.examples
-        else:  # Each loss is already a sum over its tokens, divided by those of the step.
-            self._items = float(torch.as_tensor(tokens).flatten()[0])
-            weight = 1.0
-            if not self._trainer.args.average_tokens_across_devices:
-                [total] = processes.sum(self._items)
-                weight = processes.size * self._items / max(1, total)
-                self._items = total
-            # A part without any labels has the loss 0 / 0, although the whole batch may have some.
-            parts = [part._replace(weight=weight if part.weight and self._items else 0.0) for part in parts]
-        self._split.count_items(self._items)
-        return pad_step([_Entry(parts)], count), tokens
+        part = self._read_step(count)
+        counted = (each.inputs if each.weight else _without_labels(each.inputs) for each in part.microbatches)
+        batches, tokens = get_batch_samples(counted, len(part.microbatches), *args)
+        pairs = zip(part.microbatches, batches, strict=True)
+        part = part.with_inputs([x if each.weight else each.inputs for each, x in pairs])
+        if (own_tokens := read_loss_tokens(self._trainer, tokens)) is not None:
+            if self._trainer.args.average_tokens_across_devices:
+                part = weigh_by_tokens(part, own_tokens, own_tokens)
+            else:
+                processes = self._split.processes
+                part = weigh_by_tokens(part, own_tokens, processes.sum(own_tokens)[0], processes.size)
+        self._split.count_part(part)
+        return pad_step([part], count), tokens
 
-    def _read_step(self, count: int) -> list[Microbatch]:
+    def _read_step(self, count: int) -> StepPart:
         step = self._trainer.state.global_step
         if self._own.group == 1:
             return self._loader.read(0, step)
         accumulate = self._trainer.args.gradient_accumulation_steps
         length = self._loader.order.length
         turn, index = divmod(step, math.ceil(length / accumulate)) if length else (0, step)
-        return [part for number in range(count) for part in self._loader.read(turn, index * accumulate + number)]
+        parts = [self._loader.read(turn, index * accumulate + number) for number in range(count)]
+        return replace(parts[-1], microbatches=tuple(each for part in parts for each in part.microbatches))
 
-    def _train(self, training_step: Any, model: Any, entry: Any, *args: Any, **kwargs: Any) -> Any:
-        if not isinstance(entry, _Entry):
-            return training_step(model, entry, *args, **kwargs)
+    def _train(self, training_step: Any, model: Any, part: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(part, StepPart):
+            return training_step(model, part, *args, **kwargs)
         trainer = self._trainer
         accelerator = trainer.accelerator
         total = torch.zeros((), device=trainer.args.device)
-        trainer.current_gradient_accumulation_steps = len(entry)
-        for part in entry:
-            accelerator.sync_gradients = part is entry[-1]
-            self._split.weight.set(part.weight)
+        trainer.current_gradient_accumulation_steps = len(part.microbatches)
+        for microbatch in part.microbatches:
+            accelerator.sync_gradients = microbatch is part.microbatches[-1]
+            self._split.begin_microbatch(microbatch)
             with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
-                loss = training_step(model, part.inputs, *args, **kwargs)
-            if part.weight:
-                total += part.weight * loss
-        self._losses.append((trainer.state.global_step, total, self._items))
-        if self._loader.order.ends_pass and not self._source.length:
+                loss = training_step(model, microbatch.inputs, *args, **kwargs)
+            if microbatch.weight:
+                total += microbatch.weight * loss
+        self._losses.append((trainer.state.global_step, total, part.items))
+        if part.ends_pass and not self._source.length:
             trainer.control.should_epoch_stop = True
         return total
 
@@ -158,6 +150,13 @@ class TrainerSplit:
             compat.set_unlogged_loss(self._trainer, sum(means) / len(means) * steps.total())
 
 
+def read_loss_tokens(trainer: Any, tokens: Any) -> float | None:
+    """Return the `tokens` that `trainer` has counted for a step, or None unless it divides its losses by them."""
+    if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
+        return None
+    return float(torch.as_tensor(tokens).flatten()[0])
+
+
 def set_loss_divisor(attachment: Attachment, trainer: Any, divisor: int) -> None:
     """Let Accelerate divide each loss of `trainer` by `divisor`, for as long as `attachment` lasts.
 
@@ -171,7 +170,7 @@ def set_loss_divisor(attachment: Attachment, trainer: Any, divisor: int) -> None
 
 
 def _add_over_entry(count: Any, entry: Any) -> Any:
-    return sum(count(part.inputs) or 0 for part in entry) if isinstance(entry, _Entry) else count(entry)
+    return sum(count(each.inputs) or 0 for each in entry.microbatches) if isinstance(entry, StepPart) else count(entry)
 
 
 def _without_labels(inputs: Any) -> Any:

@@ -1,6 +1,6 @@
 """The advice to split the batches, for sites that each add a batch of what seems to be the same data."""
 
-from anabranch.integrations.samplers import find_length
+from anabranch.integrations.feed.samplers import find_length
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.status import announce
 

@@ -13,7 +13,13 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import is_shuffled_stream
-from anabranch.integrations.samplers import END_OF_DATA, find_length, get_loader_options, iter_samplers, list_seed_names
+from anabranch.integrations.feed.samplers import (
+    END_OF_DATA,
+    find_length,
+    get_loader_options,
+    iter_samplers,
+    list_seed_names,
+)
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import derive_seed, generator
 from anabranch.utils.notices import notice

@@ -114,7 +114,7 @@ class Spread:
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes)
         if split_batches:
-            from anabranch.integrations.split.loop import LoopSplit  # It loads the package `sites`.
+            from anabranch.integrations.feed.split_feed import LoopSplit  # It loads the package `sites`.
 
             setup = replace(setup, split=LoopSplit(sites, setup.site_processes))
         setup.events.total_steps = steps

@@ -11,7 +11,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import allow_scheduler_step
-from anabranch.integrations.samplers import END_OF_DATA, find_length
+from anabranch.integrations.feed.samplers import END_OF_DATA, find_length
 from anabranch.integrations.spread.batches import BatchOrder
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import Setup
@@ -22,7 +22,7 @@ from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
-    from anabranch.integrations.split.batches import SplitOrder
+    from anabranch.integrations.feed.split_order import SplitOrder
 
 T = TypeVar("T")
 _MAX_SPARE_PASSES = 10_000

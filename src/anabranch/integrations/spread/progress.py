@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError
-from anabranch.integrations.samplers import END_OF_DATA, count_rows
+from anabranch.integrations.feed.samplers import END_OF_DATA, count_rows
 from anabranch.integrations.spread.batches import BatchOrder
 from anabranch.integrations.spread.passes import Passes
 from anabranch.integrations.spread.plateau import SharedPlateau
@@ -21,7 +21,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:
-    from anabranch.integrations.split.batches import SplitOrder
+    from anabranch.integrations.feed.split_order import SplitOrder
 
 _MAX_IDLE_BATCHES = 100_000
 
@@ -252,7 +252,7 @@ class LoopProgress:
 
     def open_split(self, loader: Iterable[Any], number: int = 0) -> "SplitOrder":
         """Return this process's parts of the batches of `loader`, which has that `number` among the loop's."""
-        from anabranch.integrations.split.batches import SplitOrder  # It loads the package `sites`.
+        from anabranch.integrations.feed.split_order import SplitOrder  # It loads the package `sites`.
 
         assert self.split is not None
         with self._setup.guard():
@@ -384,8 +384,7 @@ class LoopProgress:
         self._counted_steps = self.steps
         self.own_steps += 1
         if self.split:
-            self.split.weight.set(1.0)
-            self.split.report_share()
+            self.split.end_step()
         elif self._advice:
             self._advice.give_once()
         self.end_if_due()

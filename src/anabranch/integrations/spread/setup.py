@@ -26,7 +26,7 @@ from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
-    from anabranch.integrations.split.loop import LoopSplit
+    from anabranch.integrations.feed.split_feed import LoopSplit
     from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup

@@ -5,42 +5,19 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from numbers import Number
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.feed.cutting import WholeBatch
+from anabranch.integrations.feed.recipe import Recipe
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.seeding import derive_seed, private_generators
 
-WholeBatch = list[list[Any]]
-"""The examples that the sites divide, or their indices. No microbatch may mix those of two inner lists."""
-
 _HASHED_EXAMPLES = 16
-
-
-class Recipe(NamedTuple):
-    """The batches of a job, as its first site has defined them.
-
-    Attributes:
-        batch: The examples that the sites divide.
-        microbatch: Those that a process of the first site computes at once.
-        multiple: The last batch of a pass is cut to a multiple of this.
-        group: The number of consecutive examples that must stay together.
-        least: The fewest groups that the model can train on.
-        seed: The seed of the order.
-        checksum: That of the first site's data and order.
-    """
-
-    batch: int
-    microbatch: int
-    multiple: int
-    group: int
-    least: int
-    seed: int
-    checksum: int = 0
 
 
 class JobOrder:

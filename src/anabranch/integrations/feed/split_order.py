@@ -7,9 +7,10 @@ from typing import Any
 from torch import nn
 
 from anabranch.errors import UsageError
-from anabranch.integrations.samplers import END_OF_DATA
-from anabranch.integrations.split.loop import LoopSplit, check_one_microbatch, propose_recipe
-from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.feed.recipe import check_one_microbatch, propose_recipe
+from anabranch.integrations.feed.samplers import END_OF_DATA
+from anabranch.integrations.feed.source import ExampleSource
+from anabranch.integrations.feed.split_feed import LoopSplit
 
 
 class SplitOrder:
@@ -60,26 +61,27 @@ class SplitOrder:
             raise self._problem
         order = self._loader.order
         while True:
-            [part] = self._loader.read(turn, skipped)
+            part = self._loader.read(turn, skipped)
+            [microbatch] = part.microbatches
             turn = order.turn
             skipped = order.index + 1
-            self._split.count_items(self._loader.examples)
-            self._split.weight.set(part.weight)
+            self._split.count_part(part)
+            self._split.begin_microbatch(microbatch)
             if self._accelerated is None:
-                yield part.inputs
+                yield microbatch.inputs
             else:
-                yield from self._yield_as_accelerate(part.inputs)
-            if order.ends_pass:
+                yield from self._yield_as_accelerate(microbatch.inputs, ends_pass=part.ends_pass)
+            if part.ends_pass:
                 yield END_OF_DATA
 
-    def _yield_as_accelerate(self, batch: Any) -> Iterator[Any]:
+    def _yield_as_accelerate(self, batch: Any, *, ends_pass: bool) -> Iterator[Any]:
         """Move `batch` to the device, and let `Accelerator.accumulate` see the end of a pass."""
         from accelerate.utils import send_to_device
 
         loader: Any = self._accelerated
         device = getattr(loader, "state", loader).device
         loader.begin()
-        loader.end_of_dataloader = self._loader.order.ends_pass
+        loader.end_of_dataloader = ends_pass
         loader.remainder = -1  # `gather_for_metrics` has no padding to drop.
         try:
             yield batch if device is None else send_to_device(batch, device)

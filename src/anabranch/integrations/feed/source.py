@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from anabranch.integrations.samplers import find_length, get_loader_options, iter_samplers, list_seed_names
+from anabranch.integrations.feed.samplers import find_length, get_loader_options, iter_samplers, list_seed_names
 from anabranch.seeding import get_script_seed, private_generators, seed_global_generators
 
 

@@ -4,58 +4,27 @@ import time
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
-from anabranch.integrations.split.corrections import GradientWeight, RaisedRates
-from anabranch.integrations.split.loader import PartLoader
-from anabranch.integrations.split.order import JobOrder, Recipe
-from anabranch.integrations.split.source import ExampleSource
+from anabranch.integrations.feed.cutting import Microbatch, StepPart
+from anabranch.integrations.feed.gradient_weight import GradientWeight, RaisedRates
+from anabranch.integrations.feed.job_order import JobOrder
+from anabranch.integrations.feed.part_loader import PartLoader
+from anabranch.integrations.feed.recipe import SEEDS, LossDivisor, Recipe
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
-from anabranch.utils.torch_compat import is_batch_norm
 
-_SEEDS = 1 << 32
 _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
 _REPORT_SECONDS = 60.0
-
-
-class LossDivisor(NamedTuple):
-    """The `value` by which a framework divides each gradient beyond its mean. The job's own `is_settled`."""
-
-    value: int
-    is_settled: bool
-
-
-def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:
-    """Return the recipe of a site whose `processes` each `accumulate` that many microbatches of `source`.
-
-    Raises:
-        UsageError: Not even two sites could divide its batches, in which each `group` of examples must stay whole.
-    """
-    size = source.microbatch * processes
-    least = 2 if source.microbatch > 1 and any(map(is_batch_norm, module.modules())) else 1
-    if size * accumulate >= 2 * least * group:
-        multiple = size if source.drops_last else 1
-        return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % _SEEDS)
-    if source.is_collated:
-        problem = "because this loader's batches are already collated. Pass a plain DataLoader with a batch_size"
-    elif least * group > 1:
-        problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
-    else:
-        problem = (
-            "because each has one example. Only the callbacks for trainers can assign whole microbatches. Use a "
-            "larger batch with less accumulation"
-        )
-    raise UsageError(f"The sites cannot divide the batches, {problem}, or remove split_batches.")
 
 
 class LoopSplit:
@@ -67,7 +36,6 @@ class LoopSplit:
         state: The recipe, as the strategy's state has it for checkpoints and newcomers. It is zero until it is known.
         recipe: The job's recipe, once the loop has named its loader.
         loss_divisor: That of the first site's framework, once the loop has named its loader, or else 0.
-        weight: The factor on the gradients of the present microbatch.
         rates: The factor on the learning rates.
         unused_parts: The parts that a user's own loop has read, less its steps. It is None where nothing counts them.
     """
@@ -90,7 +58,7 @@ class LoopSplit:
     def hook(self, module: nn.Module, optimizers: Sequence[Optimizer], undo: ExitStack) -> None:
         """Correct the steps of the `optimizers` until `undo` closes. Call it after the strategy has its own hooks."""
         self._undo = undo
-        self.weight = GradientWeight(module, undo)
+        self._weight = GradientWeight(module, undo)
         self.rates = RaisedRates(optimizers, lambda: self._sites.rate_factor if self._sites else 1.0, undo)
 
     def open(
@@ -131,7 +99,7 @@ class LoopSplit:
         assert self.recipe is not None
         recipe = self.recipe._replace(
             batch=max(1, self.recipe.batch * source.microbatch // self._first_microbatch),
-            seed=(self.recipe.seed + number * _LOADER_STRIDE) % _SEEDS,
+            seed=(self.recipe.seed + number * _LOADER_STRIDE) % SEEDS,
         )
         if number or recipe.batch != self.recipe.batch:
             recipe = recipe._replace(multiple=recipe.batch if source.drops_last else 1)
@@ -149,7 +117,7 @@ class LoopSplit:
         if self._sites:
             values = self._sites.membership.agree_on_recipe(values, is_settled=is_settled)
         size = len(proposal)
-        are_counts = len(values) in (size, size + 1) and all(type(x) is int and 0 <= x < _SEEDS for x in values)
+        are_counts = len(values) in (size, size + 1) and all(type(x) is int and 0 <= x < SEEDS for x in values)
         if not (are_counts and all(values[: Recipe._fields.index("seed")]) and all(values[size:])):
             raise make_definition_error("its batch is invalid")
         recipe = Recipe(*values[:size])
@@ -215,12 +183,25 @@ class LoopSplit:
             f"each site trains on the whole batch. {cause}"
         )
 
-    def count_items(self, items: float) -> None:
-        """Let the site's next step count by that many more `items`, the examples or tokens of its loss."""
+    def count_part(self, part: StepPart) -> None:
+        """Let the site's next step count by the items of `part` too, unless that is spare."""
+        self.share.is_spare = part.is_spare
         if self._sites:
-            self._sites.steps.count_items(items)
+            self._sites.steps.count_items(part.items)
 
-    def report_share(self) -> None:
+    def begin_microbatch(self, microbatch: Microbatch, count: int = 1, divisor: int = 1) -> None:
+        """Give the following gradients the weight of `microbatch`.
+
+        It is one of `count`, whose losses a framework may divide by another number, its `divisor`.
+        """
+        self._weight.set(microbatch.weight * divisor / count)
+
+    def end_step(self) -> None:
+        """Leave the gradients alone until the next microbatch, and report a new share."""
+        self._weight.set(1.0)
+        self._report_share()
+
+    def _report_share(self) -> None:
         """Print the site's share and the job's gain if that share has changed, but at most once in a minute."""
         count = len(self.share.positions)
         is_due = count != self._reported_count and time.monotonic() > self._reported_at + _REPORT_SECONDS
@@ -235,14 +216,3 @@ class LoopSplit:
     def _say(self, text: str) -> None:
         if self._sites and self.processes.rank == 0:
             announce(text)
-
-
-def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
-    """Raise a `UsageError` unless a site with that `proposal` can take any part of the `job`'s batch at once."""
-    has_more_processes = proposal.microbatch == job.microbatch and proposal.batch > job.batch
-    if proposal.group != job.group or not (proposal.batch == job.batch or has_more_processes):
-        raise UsageError(
-            f"This site's batches have {proposal.batch:,} examples in all processes, and the job's {job.batch:,}. "
-            "Its loop does its own accumulation, so it needs the batch and the accumulation of the first site. Give "
-            "all sites those that the smallest can take, and start that one first."
-        )

@@ -1,0 +1,75 @@
+"""The batches of a job that splits them, as its first site defines them."""
+
+from typing import NamedTuple
+
+from torch import nn
+
+from anabranch.errors import UsageError
+from anabranch.integrations.feed.source import ExampleSource
+from anabranch.utils.torch_compat import is_batch_norm
+
+SEEDS = 1 << 32
+"""The limit of a recipe's seed, and of its other numbers."""
+
+
+class Recipe(NamedTuple):
+    """The batches of a job, as its first site has defined them.
+
+    Attributes:
+        batch: The examples that the sites divide.
+        microbatch: Those that a process of the first site computes at once.
+        multiple: The last batch of a pass is cut to a multiple of this.
+        group: The number of consecutive examples that must stay together.
+        least: The fewest groups that the model can train on.
+        seed: The seed of the order.
+        checksum: That of the first site's data and order.
+    """
+
+    batch: int
+    microbatch: int
+    multiple: int
+    group: int
+    least: int
+    seed: int
+    checksum: int = 0
+
+
+class LossDivisor(NamedTuple):
+    """The `value` by which a framework divides each gradient beyond its mean. The job's own `is_settled`."""
+
+    value: int
+    is_settled: bool
+
+
+def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:
+    """Return the recipe of a site whose `processes` each `accumulate` that many microbatches of `source`.
+
+    Raises:
+        UsageError: Not even two sites could divide its batches, in which each `group` of examples must stay whole.
+    """
+    size = source.microbatch * processes
+    least = 2 if source.microbatch > 1 and any(map(is_batch_norm, module.modules())) else 1
+    if size * accumulate >= 2 * least * group:
+        multiple = size if source.drops_last else 1
+        return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % SEEDS)
+    if source.is_collated:
+        problem = "because this loader's batches are already collated. Pass a plain DataLoader with a batch_size"
+    elif least * group > 1:
+        problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
+    else:
+        problem = (
+            "because each has one example. Only the callbacks for trainers can assign whole microbatches. Use a "
+            "larger batch with less accumulation"
+        )
+    raise UsageError(f"The sites cannot divide the batches, {problem}, or remove split_batches.")
+
+
+def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
+    """Raise a `UsageError` unless a site with that `proposal` can take any part of the `job`'s batch at once."""
+    has_more_processes = proposal.microbatch == job.microbatch and proposal.batch > job.batch
+    if proposal.group != job.group or not (proposal.batch == job.batch or has_more_processes):
+        raise UsageError(
+            f"This site's batches have {proposal.batch:,} examples in all processes, and the job's {job.batch:,}. "
+            "Its loop does its own accumulation, so it needs the batch and the accumulation of the first site. Give "
+            "all sites those that the smallest can take, and start that one first."
+        )
