@@ -90,6 +90,8 @@ ALIASES = {
     "integrations.split.loop": "anabranch.integrations.feed.split_feed",
     "integrations.split.order": "anabranch.integrations.feed.job_order",
     "integrations.split.source": "anabranch.integrations.feed.source",
+    "integrations.spread.advice": "anabranch.integrations.feed.own_feed",
+    "integrations.spread.batches": "anabranch.integrations.feed.own_order",
     "integrations.spread.site": "anabranch.integrations.spread.shard_group",
     "kernels.products.trial": "anabranch.kernels.products.backends",
     "models.convolutional.layers": "anabranch.models.convolutional.description",

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from anabranch.integrations.spread.batches import FIXED_ORDER, Shuffler
+from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.spread.handle import Spread, get_progress
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.sites import hash_text
@@ -95,14 +95,8 @@ class JoinedTrainer:
 
     def make_shufflers(self, loaders: Sequence[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""
-        if self._progress.split:
-            return []
-        self._progress.note_loader(loaders[0])
         seed = self._progress.seed if seed is None else seed
-        shufflers = [Shuffler(loader, self._workers, undo, seed) for loader in loaders if self._reorders]
-        if self._workers.process == 0 and not all(shuffler.can_shuffle for shuffler in shufflers):
-            announce(FIXED_ORDER)
-        return shufflers
+        return self._progress.feed.make_shufflers(loaders, undo, seed, reorders=self._reorders)
 
     def skip_idle_step(self) -> bool:
         """Skip the job's next step if the site has no part of its batch, and return whether it did. Collective."""

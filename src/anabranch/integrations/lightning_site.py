@@ -13,10 +13,10 @@ from warnings import catch_warnings
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.lightning_split import LightningSplit
-from anabranch.integrations.spread.batches import Shuffler
 
 
 def measure_length(trainer: Any) -> Length:

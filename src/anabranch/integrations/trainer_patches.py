@@ -246,7 +246,7 @@ class TrainerSite:
         args = self._trainer.args
         if progress.is_exact and (count := read_loss_tokens(self._trainer, tokens)) is not None:
             processes = args.world_size if args.average_tokens_across_devices else 1
-            progress.count_tokens(count / processes)
+            progress.feed.count_tokens(count / processes, has_ranks=False)
 
     def _end_skipping(self) -> None:
         """Once the trainer has caught up, evaluate if that was due. The other sites may wait for its metrics."""

@@ -1,5 +1,18 @@
-"""Split batches for users' loops: the sites divide the examples of each step before those are collated.
+"""The data's side of a user's loop: which examples a process trains on, and how much they count.
 
-`source.py` finds the examples behind a loader, `order.py` groups them into the job's batches, and `loader.py` loads a
-process's part of each. `loop.py` connects that to the job. None of them knows the framework that runs the loop.
+Each loop has one `Feed`. Nothing here knows the optimizer, or the framework that runs the loop.
+
+    base.py              what a loop asks of its feed
+    own_feed.py          the feed of a worker that adds batches of its own
+      own_order.py       its order of the data
+    split_feed.py        the feed of a site that takes a share of each of the job's batches
+      recipe.py          the batch and the seed on which the sites agree
+      source.py          the examples behind a loader
+      job_order.py       the job's batches of those
+      cutting.py         the cut of a batch into microbatches, and their weights
+      part_loader.py     the loading of those
+      split_order.py     their passes in a user's own loop
+      gradient_weight.py the hooks that apply a weight
+    samplers.py          the conventions of torch's loaders
+    accelerate.py        those of Accelerate's
 """

@@ -1,7 +1,6 @@
 """The examples behind a user's loader, before it divides them among processes and collates them."""
 
 import copy
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -11,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from anabranch.integrations.feed import accelerate
 from anabranch.integrations.feed.samplers import find_length, get_loader_options, iter_samplers, list_seed_names
 from anabranch.seeding import get_script_seed, private_generators, seed_global_generators
 
@@ -48,13 +48,13 @@ class ExampleSource:
     """
 
     def __init__(self, loader: Any, processes: int = 1) -> None:
-        inner = getattr(loader, "base_dataloader", loader)  # inside Accelerate's wrapper
+        inner = accelerate.unwrap_loader(loader)
         is_opaque = inner is loader and getattr(type(loader), "__iter__", None) is not DataLoader.__iter__
         if is_opaque:
             batches: Any = loader if isinstance(loader, Sequence | Tensor) else _Stream(loader)
             inner = DataLoader(batches, batch_size=None, collate_fn=lambda batch: batch)
         self.options = get_loader_options(inner)
-        self.dataset = inner.dataset.dataset if _is_shard(inner.dataset) else inner.dataset
+        self.dataset = inner.dataset.dataset if accelerate.is_shard(inner.dataset) else inner.dataset
         self.is_stream = isinstance(self.dataset, IterableDataset)
         self.is_collated = inner.batch_sampler is None
         sampler = _undivide(inner.sampler if self.is_collated else inner.batch_sampler)
@@ -68,8 +68,8 @@ class ExampleSource:
         self.length = find_length(self.dataset if self.is_stream else self._sampler)
         self.seed = self._find_seed()
         self.microbatch = 1 if self.is_collated else getattr(sampler, "batch_size", None) or self._measure_batch()
-        if any(getattr(each, "split_batches", False) for each in (loader, inner.batch_sampler)):
-            self.microbatch //= processes  # Accelerate has an option of that name for a site's processes.
+        if accelerate.divides_batches(loader):
+            self.microbatch //= processes
 
     def _find_seed(self) -> int:
         seeds = [value for _, _, value in self._seeds if isinstance(value, int)]
@@ -136,14 +136,9 @@ def _start_seeded_worker(start: Callable[[int], None] | None, number: int) -> No
     seed_global_generators(0)
 
 
-def _is_shard(owner: object) -> bool:
-    accelerate = sys.modules.get("accelerate.data_loader")  # It is optional, and other tools use the same names.
-    return accelerate is not None and isinstance(owner, accelerate.BatchSamplerShard | accelerate.IterableDatasetShard)
-
-
 def _undivide(sampler: Any) -> Any:
     """Return `sampler` as it would be in a single process."""
-    if _is_shard(sampler):
+    if accelerate.is_shard(sampler):
         return _undivide(sampler.batch_sampler)
     if isinstance(sampler, DistributedSampler):
         sampler = copy.copy(sampler)

@@ -1,21 +1,24 @@
-"""A loop's part in a job that splits its batches: the recipe on which the sites agree, and this site's share."""
+"""The feed of a site in a job that splits its batches: the recipe on which the sites agree, and this site's share."""
 
 import time
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
+from anabranch.integrations.feed.base import Feed
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.gradient_weight import GradientWeight, RaisedRates
+from anabranch.integrations.feed.gradient_weight import GradientWeight
 from anabranch.integrations.feed.job_order import JobOrder
+from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.part_loader import PartLoader
-from anabranch.integrations.feed.recipe import SEEDS, LossDivisor, Recipe
+from anabranch.integrations.feed.recipe import SEEDS, LossDivisor, Recipe, check_one_microbatch, propose_recipe
 from anabranch.integrations.feed.source import ExampleSource
+from anabranch.integrations.feed.split_order import SplitOrder
 from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.sync.elastic_group import ElasticGroup
@@ -27,8 +30,10 @@ _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a
 _REPORT_SECONDS = 60.0
 
 
-class LoopSplit:
-    """The division of a loop's batches among `sites`, which are None for a loop that runs alone.
+class SplitFeed(Feed):
+    """The feed of a loop whose batches are divided among `sites`, which are None if it runs alone.
+
+    It alone weights the gradients of `module`, and tells the job whether a part is spare. It lasts until `close`.
 
     Attributes:
         processes: The processes of this site.
@@ -36,30 +41,59 @@ class LoopSplit:
         state: The recipe, as the strategy's state has it for checkpoints and newcomers. It is zero until it is known.
         recipe: The job's recipe, once the loop has named its loader.
         loss_divisor: That of the first site's framework, once the loop has named its loader, or else 0.
-        rates: The factor on the learning rates.
-        unused_parts: The parts that a user's own loop has read, less its steps. It is None where nothing counts them.
     """
 
-    def __init__(self, sites: ElasticGroup | None, processes: SiteProcesses | None) -> None:
-        self._sites = sites
+    def __init__(self, sites: ElasticGroup | None, processes: SiteProcesses | None, module: nn.Module) -> None:
+        super().__init__(sites)
+        self._module = module
+        self._undo = ExitStack()
+        self._weight = GradientWeight(module, self._undo)
         self.processes = processes or SiteProcesses()
         self.share = BatchShare(0, 1)
         self.state = torch.zeros(1, 1, len(Recipe._fields), dtype=torch.int64, device="cpu")
         self.recipe: Recipe | None = None
         self.loss_divisor = 0
         self._seed = zlib.crc32(sites.membership.name.encode()) if sites else 0
-        self.unused_parts: int | None = None
+        self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
         self._has_stepped = False
         self._first_microbatch = 1
         self._reported_count = 0
         self._reported_at = time.monotonic()
 
-    def hook(self, module: nn.Module, optimizers: Sequence[Optimizer], undo: ExitStack) -> None:
-        """Correct the steps of the `optimizers` until `undo` closes. Call it after the strategy has its own hooks."""
-        self._undo = undo
-        self._weight = GradientWeight(module, undo)
-        self.rates = RaisedRates(optimizers, lambda: self._sites.rate_factor if self._sites else 1.0, undo)
+    def close(self) -> None:
+        """Remove the hooks, and leave the user's samplers as they were."""
+        self._undo.close()
+
+    @property
+    def counts_items(self) -> bool:
+        return True
+
+    # The loaders.
+
+    def open_order(
+        self, loader: Any, seed: int, number: int = 0, *, keep_order: bool = False, permutes_batches: bool = False
+    ) -> SplitOrder:
+        source = ExampleSource(loader, self.processes.size)
+        try:
+            proposal = propose_recipe(source, self._module, self.processes.size, accumulate=1)
+        except UsageError as error:
+            if self.recipe is None:
+                raise
+            # The loop may only evaluate this loader.
+            return SplitOrder(loader, self.open_further(source, number), self._begin_part, error)
+        if self.recipe is not None:
+            return SplitOrder(loader, self.open_further(source, number), self._begin_part)
+        parts = self.open(source, proposal)
+        check_one_microbatch(proposal, parts.order.recipe)
+        self._unused_parts = 0
+        return SplitOrder(loader, parts, self._begin_part)
+
+    def make_shufflers(
+        self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
+    ) -> list[Shuffler]:
+        """Return none, because all sites have one order."""
+        return []
 
     def open(
         self, source: ExampleSource, proposal: Recipe, limit: int | None = None, divisor: LossDivisor | None = None
@@ -132,18 +166,20 @@ class LoopSplit:
             self.share.positions = range(self.share.batch)
         return recipe
 
+    # The steps.
+
     @contextmanager
-    def handing_out(self) -> Iterator[None]:
+    def handing_out(self, batch: object, *, is_in_loop: bool) -> Iterator[None]:
         """Wrap the time for which a user's own loop has one part. It may take several steps on that."""
-        if self.unused_parts is not None:
-            self.unused_parts += 1
+        if self._unused_parts is not None:
+            self._unused_parts += 1
         self._is_in_part = True
         try:
             yield
         finally:
             self._is_in_part = False
 
-    def check_step(self) -> None:
+    def begin_step(self) -> None:
         """Raise a `UsageError` unless the step that now begins has a part of one of the job's batches."""
         if self.recipe is None:
             raise UsageError(
@@ -161,10 +197,10 @@ class LoopSplit:
 
     def _check_part_was_read(self) -> None:
         """Refuse or report a step of a user's own loop for which no part of a batch was handed out."""
-        unused = self.unused_parts
+        unused = self._unused_parts
         if unused is None or self._sites is None:
             return
-        self.unused_parts = max(0, unused - 1)
+        self._unused_parts = max(0, unused - 1)
         is_first = not self._has_stepped
         self._has_stepped = True
         if unused or self._is_in_part:
@@ -177,7 +213,7 @@ class LoopSplit:
             raise UsageError(
                 f"The sites cannot divide the batches, because the loop has not read its prepared loader. {cause}"
             )
-        self.unused_parts = None
+        self._unused_parts = None
         notice(
             "The loop has taken a step without a new batch from its prepared loader. Unless it repeats an earlier one, "
             f"each site trains on the whole batch. {cause}"
@@ -195,6 +231,10 @@ class LoopSplit:
         It is one of `count`, whose losses a framework may divide by another number, its `divisor`.
         """
         self._weight.set(microbatch.weight * divisor / count)
+
+    def _begin_part(self, part: StepPart) -> None:
+        self.count_part(part)
+        self.begin_microbatch(part.microbatches[0])
 
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch, and report a new share."""

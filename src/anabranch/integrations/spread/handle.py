@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from anabranch.integrations.spread.checkpoints import LoopCheckpoints
     from anabranch.integrations.spread.elastic import Site
     from anabranch.integrations.spread.loop_arguments import LoopArguments
+    from anabranch.integrations.spread.loop_batches import LoopBatches
     from anabranch.integrations.spread.prepared import Epochs, PreparedLoader
     from anabranch.integrations.spread.progress import LoopProgress
     from anabranch.integrations.spread.shard_group import ShardGroup
@@ -114,9 +115,9 @@ class Spread:
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes)
         if split_batches:
-            from anabranch.integrations.feed.split_feed import LoopSplit  # It loads the package `sites`.
+            from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
 
-            setup = replace(setup, split=LoopSplit(sites, setup.site_processes))
+            setup = replace(setup, split=SplitFeed(sites, setup.site_processes, module))
         setup.events.total_steps = steps
         self._setup = setup
         with torch.no_grad():
@@ -136,7 +137,12 @@ class Spread:
             self._undo.callback(runner.flat.release)
             self._undo.enter_context(runner.hooked())
         if setup.split:
-            setup.split.hook(module, setup.optimizers, self._undo)
+            from anabranch.integrations.spread.raised_rates import RaisedRates
+
+            self._undo.callback(setup.split.close)
+            # These hooks must follow those of the runners.
+            rates = RaisedRates(setup.optimizers, lambda: sites.rate_factor if sites else 1.0, self._undo)
+            setup.events.after_update = rates.restore
         with self._guard():
             torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
             no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
@@ -280,7 +286,7 @@ class Spread:
             if not (type(self._default_steps) is int and self._default_steps > 0):
                 raise UsageError("batches needs the length of the job. Pass steps to spread.")
             self._progress.set_length(self._default_steps)
-        return self._progress.iter_batches(loader)
+        return self._batches.iter_until_end(loader)
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
         """Return the mean of `value` over all processes, which call this method at the same step and get one result.
@@ -312,10 +318,16 @@ class Spread:
         return LoopProgress(self._setup, self._runners, self._end_training)
 
     @cached_property
+    def _batches(self) -> "LoopBatches":
+        from anabranch.integrations.spread.loop_batches import LoopBatches
+
+        return LoopBatches(self._setup, self._progress)
+
+    @cached_property
     def _epochs(self) -> "Epochs":
         from anabranch.integrations.spread.prepared import Epochs
 
-        return Epochs(self._setup, self._progress, self._state, self._undo)
+        return Epochs(self._setup, self._progress, self._batches, self._state, self._undo)
 
     def _allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
         return self._checkpoints.allow_signal(is_allowed=is_allowed) if self._checkpoints else nullcontext()
@@ -444,7 +456,7 @@ class Spread:
         """
         selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
         if tokens is not None and not self._finished:
-            self._progress.count_tokens(_to_number("tokens", tokens))
+            self._progress.feed.count_tokens(_to_number("tokens", tokens), has_ranks=self.comm.size > 1)
         for group, candidate in zip(self._groups, self._setup.optimizers, strict=False):
             is_selected = candidate in selected or self._elastic_group  # A site has one runner for all.
             for runner in group.runners if is_selected and not self._finished else ():

@@ -2,17 +2,18 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import allow_scheduler_step
+from anabranch.integrations.feed.base import Order
 from anabranch.integrations.feed.samplers import END_OF_DATA, find_length
-from anabranch.integrations.spread.batches import BatchOrder
+from anabranch.integrations.spread.loop_batches import LoopBatches
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import Setup
 from anabranch.models.state import ModuleState
@@ -20,9 +21,6 @@ from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
-
-if TYPE_CHECKING:
-    from anabranch.integrations.feed.split_order import SplitOrder
 
 T = TypeVar("T")
 _MAX_SPARE_PASSES = 10_000
@@ -33,7 +31,7 @@ class _Source:
     """A user's `loader` with its `order` and its `own_length`. `index` is its place in `Passes.lengths`."""
 
     loader: Any
-    order: "BatchOrder | SplitOrder"
+    order: Order
     own_length: int
     index: int
     stream: Iterator[Any] | None = None  # A stream continues in the next pass, since it may be endless.
@@ -81,13 +79,17 @@ class Epochs:
     Args:
         setup: The arguments of `spread`.
         progress: The loop's position.
+        batches: What hands each batch to the loop.
         state: The module's buffers and changed frozen parameters.
         undo: The stack that `finish` closes.
     """
 
-    def __init__(self, setup: Setup, progress: LoopProgress, state: ModuleState, undo: ExitStack) -> None:
+    def __init__(
+        self, setup: Setup, progress: LoopProgress, batches: LoopBatches, state: ModuleState, undo: ExitStack
+    ) -> None:
         self._setup = setup
         self._progress = progress
+        self._batches = batches
         self._passes = progress.passes
         self._state = state
         self._sources = list[_Source]()
@@ -118,14 +120,10 @@ class Epochs:
         if earlier and getattr(earlier.loader, "dataset", None) is getattr(loader, "dataset", None):
             earlier.order.close()
         index = earlier.index if earlier else len(self._sources)
-        order: BatchOrder | SplitOrder
-        if progress.split:
-            order = progress.open_split(loader, index)
-        else:
-            order = BatchOrder(loader, progress.workers, progress.seed, keep_order=keep_order, permutes_batches=True)
-            progress.note_loader(loader)
-            if not earlier:
-                order.report()
+        with self._setup.guard() if self._setup.split else nullcontext():  # Split batches wait for other sites.
+            order = progress.feed.open_order(loader, progress.seed, index, keep_order=keep_order, permutes_batches=True)
+        if not earlier:
+            order.report()
         source = _Source(loader, order, own_length, index)
         self._sources[source.index : source.index + 1] = [source]
         if not earlier:
@@ -288,11 +286,11 @@ class Epochs:
             if 0 < self.count_batches(source) <= target and not (counts_steps and taken):
                 # A loop that has begun within the pass cannot tell its last batch from the index.
                 if is_partial and taken + 1 == pass_steps and passes.ends_with_short_step(self.count_batches(source)):
-                    yield from progress.pass_step(batch)
+                    yield from self._batches.pass_step(batch)
                 break
             if progress.skip_idle_step():
                 continue
-            if batches is None or (progress.split and has_jumped):
+            if batches is None or (self._setup.split and has_jumped):
                 batches = self._open(source, target)
                 position = target
             batch = next(islice(batches, max(0, target - position), None), END_OF_DATA)
@@ -301,7 +299,7 @@ class Epochs:
                 break
             position = target + 1
             source.was_skipped = False
-            yield from progress.hand_out(batch)
+            yield from self._batches.hand_out(batch)
         self._has_run_out = True
         self._leave_pass(source)
 
@@ -351,7 +349,7 @@ class Epochs:
         if own_length := source.order.length:
             stride = length if length < own_length else math.ceil(length / own_length) * own_length
             batches = source.order.iter_batches(*divmod(passes.turn * stride + skipped, own_length))
-        elif length and self._progress.split:  # All sites must be at one place in the stream.
+        elif length and self._setup.split:  # All sites must be at one place in the stream.
             by_steps = round(self._progress.steps * passes.pace)
             drawn = by_steps if self._setup.steps_per_epoch else passes.turn * length + skipped
             batches = source.order.iter_batches(0, drawn)

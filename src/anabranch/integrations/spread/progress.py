@@ -1,15 +1,14 @@
-"""The length of a user's loop, and its position in the schedule and in the data."""
+"""The length of a user's loop, and its position in the job and in the schedule."""
 
 import math
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from anabranch.errors import UsageError
-from anabranch.integrations.feed.samplers import END_OF_DATA, count_rows
-from anabranch.integrations.spread.batches import BatchOrder
+from anabranch.integrations.feed.base import Feed
+from anabranch.integrations.feed.own_feed import OwnFeed
 from anabranch.integrations.spread.passes import Passes
 from anabranch.integrations.spread.plateau import SharedPlateau
 from anabranch.integrations.spread.runner import Runner
@@ -17,17 +16,14 @@ from anabranch.integrations.spread.schedule import Schedule
 from anabranch.integrations.spread.setup import Setup
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import get_script_seed
-from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:
-    from anabranch.integrations.feed.split_order import SplitOrder
-
-_MAX_IDLE_BATCHES = 100_000
+    from anabranch.integrations.feed.split_feed import SplitFeed
 
 
 class LoopProgress:
-    """The length of a user's loop, and its position in the schedule and in the data. The methods are collective.
+    """The length of a user's loop, and its position in the job and in the schedule. The methods are collective.
 
     Args:
         setup: The arguments of `spread`.
@@ -44,7 +40,8 @@ class LoopProgress:
         seed: The job's seed, from which the orders of the data follow.
         own_steps: The steps that the loop has itself taken since `spread`.
         compares_rates: Whether the sites should have the same schedule.
-        split: The division of the batches, with `split_batches`.
+        feed: The owner of the loop's data.
+        drawn_batches: The batches that `Spread.batches` has drawn in the job, unless those are split.
     """
 
     def __init__(self, setup: Setup, runners: Sequence[Runner], end_training: Callable[[], None]) -> None:
@@ -58,26 +55,20 @@ class LoopProgress:
         self.seed = get_script_seed()
         self.own_steps = 0
         self.compares_rates = True
-        self.split = setup.split
-        self._advice = None
+        self.feed: Feed = setup.split or OwnFeed(
+            setup.elastic_group, self.workers, advises_split=not setup.has_chosen_split
+        )
+        self.drawn_batches = 0
         self._plateaus = list[SharedPlateau]()
         self._first_rate = 0.0
         self._thread = threading.current_thread()
         self._is_in_pass_batch = False
         self._owes_after_step = False
         self._is_trainer = False
-        self._calls_of_batches = 0
-        self._has_advised_prepare = False
-        self._idle_batches = 0
-        self._batch_size = 0
-        self._batches = 0
         self._counted_steps = 0
         setup.events.before_step = self._begin_step
         setup.events.after_step = self._end_step
         if sites := setup.elastic_group:
-            from anabranch.integrations.spread.advice import SplitAdvice  # It loads the package `sites`.
-
-            self._advice = SplitAdvice(sites, is_wanted=not setup.has_chosen_split)
             self._first_rate = self._read_rates()[0]
             sites.describe_loop = self._describe_for_newcomer
             sites.read_rates = self._read_rates
@@ -106,6 +97,11 @@ class LoopProgress:
             return self._runners[0].offer_poll()
 
     @property
+    def split(self) -> "SplitFeed | None":
+        """The feed, if the loop splits its batches."""
+        return self._setup.split
+
+    @property
     def steps(self) -> int:
         """The number of steps so far, with those that were skipped."""
         return min(runner.steps for runner in self._runners)
@@ -126,23 +122,28 @@ class LoopProgress:
         return self._runners[0].is_exact
 
     @property
+    def is_in_loop_thread(self) -> bool:
+        """Whether the caller runs the loop itself. A thread that prefetches does not know where the loop is."""
+        return threading.current_thread() is self._thread
+
+    @property
     def order(self) -> tuple[int, int]:
         """The seed of the batches, and the number that have been drawn."""
-        return self.seed, self._batches
+        return self.seed, self.drawn_batches
 
     def describe(self) -> dict[str, Any]:
         """Return the loop's place, for its checkpoint."""
-        self._take_received()
+        self.take_received()
         place: dict[str, Any] = {"idle_steps": [runner.idle_steps for runner in self._runners]}
         if self._setup.open_step.waits_for_all:
             place["waits_for_all"] = True
-        if self.passes.lengths or self.split:
+        if self.passes.lengths or self._setup.split:
             place |= {"passes": self.passes.describe(), "per_pass": [x.is_per_pass for x in self.schedules]}
         return place
 
     def restore(self, order: Sequence[int], steps: int, place: Mapping[str, Any]) -> None:
         """Continue with the `order` and the `place` that the loop had after `steps` steps."""
-        self.seed, self._batches = order
+        self.seed, self.drawn_batches = order
         self._counted_steps = steps
         for runner, idle_steps in zip(self._runners, place.get("idle_steps", ()), strict=False):
             runner.idle_steps = 0 if self.has_ended else idle_steps
@@ -158,7 +159,7 @@ class LoopProgress:
     def _describe_for_newcomer(self) -> dict[str, Any]:
         return self.describe() | {"seed": self.seed, "plateaus": [each.describe() for each in self._plateaus]}
 
-    def _take_received(self) -> None:
+    def take_received(self) -> None:
         """Follow the loop of the site whose state this one has received."""
         sites = self._setup.elastic_group
         if not (sites and (place := sites.received_loop)):
@@ -176,7 +177,7 @@ class LoopProgress:
         if (sites := self._setup.elastic_group) and not self.has_ended:
             with self._setup.guard():
                 self._runners[0].call_sites(lambda: sites.confirm_entry(has_loaded=True))
-            self._take_received()
+            self.take_received()
 
     def agree_on_length(self, steps: int, epoch_steps: int) -> tuple[int, int]:
         """Return the steps of the job and of an epoch, given this loop's own `steps` and `epoch_steps`."""
@@ -208,90 +209,18 @@ class LoopProgress:
             self.end_if_due()
         return sites.membership.position.round
 
-    def iter_batches(self, loader: Iterable[Any]) -> Iterator[Any]:
-        """Yield batches of `loader` until training ends."""
-        self._calls_of_batches += 1
-        if self.has_ended and self._calls_of_batches > 1 and not self._has_advised_prepare:
-            self._has_advised_prepare = True
-            notice(
-                "replica.batches has already taken all steps of the job, so this epoch and any later ones are empty. "
-                "For a loop over epochs, write loader = replica.prepare(loader), and iterate over that."
-            )
-        self.confirm_entry()
-        self.end_if_due()
-        if self.split:
-            yield from self._iter_split_batches(loader)
-            return
-        self.note_loader(loader)
-        self._batches += max(0, self.steps - self._counted_steps)  # A site that returns repeats no batch.
+    def count_missed_batches(self) -> None:
+        """Count a batch for each step that the job has taken without this site, which thus repeats none."""
+        self.drawn_batches += max(0, self.steps - self._counted_steps)
         self._counted_steps = self.steps
-        with closing(BatchOrder(loader, self.workers, self.seed)) as order:
-            if not self.has_ended:
-                order.report()
-            turn, skipped = divmod(self._batches, order.length) if order.length else (0, self._batches)
-            batches = order.iter_batches(turn, skipped)
-            while not self.has_ended:
-                if (batch := next(batches)) is not END_OF_DATA:
-                    self._batches += 1
-                    yield from self._yield_batch(batch, may_alternate=True)
 
-    def _iter_split_batches(self, loader: Iterable[Any]) -> Iterator[Any]:
-        with closing(self.open_split(loader)) as order:
-            batches: Iterator[Any] = iter(())
-            skipped_steps = None
-            while not self.has_ended:
-                if self.skip_idle_step():
-                    continue
-                if skipped_steps != (skipped_steps := self.steps - self.own_steps):
-                    self._take_received()
-                    batches = order.iter_batches(0, order.count_batches(self.steps, self.passes.pace))
-                if (batch := next(batches)) is not END_OF_DATA:
-                    own_steps = self.own_steps
-                    yield from self._yield_batch(batch, may_alternate=True)
-                    self.passes.count_batch(self.own_steps - own_steps)
-
-    def open_split(self, loader: Iterable[Any], number: int = 0) -> "SplitOrder":
-        """Return this process's parts of the batches of `loader`, which has that `number` among the loop's."""
-        from anabranch.integrations.feed.split_order import SplitOrder  # It loads the package `sites`.
-
-        assert self.split is not None
-        with self._setup.guard():
-            return SplitOrder(loader, self.split, self._setup.module, number)
-
-    def note_loader(self, loader: object) -> None:
-        """Note the `loader` of a site that adds its batches."""
-        if self._advice:
-            self._advice.note_loader(loader)
-        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
-        self._batch_size = self._batch_size or (size if isinstance(size, int) else 0)
-
-    def count_tokens(self, tokens: float) -> None:
-        """Let the site's next step count by the `tokens` of all its processes."""
-        if not 0 <= tokens < math.inf:
-            raise UsageError(f"tokens must be finite and at least 0, got {tokens}.")
-        sites = self._setup.elastic_group
-        if sites and (self.split or sites.is_exact):
-            sites.steps.count_items(sites.membership.processes.sum(tokens)[0], is_total=True)
-        elif sites or self._setup.comm.size > 1:
-            notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")
-
-    def _count_examples(self, batch: object) -> None:
-        """Let an exact step count by the examples of `batch` too, if the loop has not named their number."""
-        sites = self._setup.elastic_group
-        is_known = self._batch_size and threading.current_thread() is self._thread
-        if sites and sites.is_exact and is_known and not (self.split or sites.steps.batch):
-            examples = min(count_rows(batch) or self._batch_size, self._batch_size)
-            sites.steps.count_items(sites.membership.processes.sum(examples)[0])
-
-    def pass_step(self, batch: Any) -> Iterator[Any]:
-        """Let a step pass to which the site adds nothing. If the loop must take it, yield `batch` until it has."""
-        steps = self.steps
+    def make_step_spare(self) -> bool:
+        """Keep the gradient of the next step from counting, and return whether that is an exact step, which can."""
         stepper = self._runners[0].stepper
-        if self.skip_step() or not (stepper and self.is_exact):
-            return
+        if not (stepper and self.is_exact):
+            return False
         stepper.is_spare = True
-        while self.steps == steps:
-            yield from self.hand_out(batch)
+        return True
 
     def skip_idle_step(self) -> bool:
         """Skip the next step if the site has no part of its batch, as before its first round. Return whether it did."""
@@ -302,7 +231,7 @@ class LoopProgress:
         """Let a site's next step pass without training, and return whether that was possible."""
         if self.is_exact:
             return False
-        if self.has_ended or not self._setup.elastic_group or threading.current_thread() is not self._thread:
+        if self.has_ended or not self._setup.elastic_group or not self.is_in_loop_thread:
             return False
         with self._setup.guard():
             self._runners[0].skip_step()
@@ -318,41 +247,25 @@ class LoopProgress:
         for schedule in self.schedules:
             schedule.expect_passes()
 
-    def hand_out(self, batch: Any) -> Iterator[Any]:
-        """Yield a `batch` of a prepared loader, and then do what is due between two batches."""
-        own_steps = self.own_steps
-        with ExitStack() as stack:
-            for schedule in self.schedules:
-                stack.enter_context(schedule.watching_batch())
-            stack.callback(setattr, self, "_is_in_pass_batch", False)
-            self._is_in_pass_batch = threading.current_thread() is self._thread
-            yield from self._yield_batch(batch, may_alternate=False)
-        self._take_received()
-        self.passes.count_batch(self.own_steps - own_steps)
+    @contextmanager
+    def postponing_after_step(self) -> Iterator[None]:
+        """Wrap a batch of a prepared loader, within which `after_step` is left to `run_postponed`."""
+        self._is_in_pass_batch = self.is_in_loop_thread
+        try:
+            yield
+        finally:
+            self._is_in_pass_batch = False
+
+    def run_postponed(self) -> None:
+        """Call `after_step` if a step in the last batch has left that out."""
         if self._owes_after_step and not self.has_ended:
             self._owes_after_step = False
             with self._setup.guard():
                 self.after_step()
 
-    def _yield_batch(self, batch: Any, *, may_alternate: bool) -> Iterator[Any]:
-        steps = self.steps
-        self._count_examples(batch)
-        self.follow_schedules()
-        self._setup.open_step.sees_batches = threading.current_thread() is self._thread
-        try:
-            with self.split.handing_out() if self.split else nullcontext():
-                yield batch
-        finally:
-            self._setup.open_step.sees_batches = False
-        self.end_open_step(may_alternate=may_alternate)
-        self._idle_batches = self._idle_batches + 1 if self.steps == steps else 0
-        if self._idle_batches >= _MAX_IDLE_BATCHES:
-            raise UsageError(f"{self._idle_batches:,} batches have passed without a step. Call the optimizer's step().")
-
     def end_open_step(self, *, may_alternate: bool) -> None:
         """End a step in which some optimizers were idle, now that its batch is over. See `OpenStep.end_batch`."""
-        # A thread that prefetches does not know where the loop is.
-        if threading.current_thread() is not self._thread or self._runners[0].synchronized.is_active:
+        if not self.is_in_loop_thread or self._runners[0].synchronized.is_active:
             return
         count = self._setup.open_step.end_batch(may_alternate=may_alternate)
         if self._setup.elastic_group:
@@ -366,14 +279,13 @@ class LoopProgress:
 
     def follow_schedules(self) -> None:
         """Bring the schedules to the present step, if that has jumped."""
-        self._take_received()
+        self.take_received()
         for schedule in self.schedules:
             schedule.follow(self.steps)
 
     def _begin_step(self) -> None:
-        if self.split:
-            self.split.check_step()
-        self._take_received()
+        self.feed.begin_step()
+        self.take_received()
         self.passes.run_deferred(self.passes.number)
         self.passes.is_behind = False
         self.follow_schedules()
@@ -383,10 +295,7 @@ class LoopProgress:
             return
         self._counted_steps = self.steps
         self.own_steps += 1
-        if self.split:
-            self.split.end_step()
-        elif self._advice:
-            self._advice.give_once()
+        self.feed.end_step()
         self.end_if_due()
         self._owes_after_step = self._is_in_pass_batch and not self._owes_after_step
         if not (self.has_ended or self._owes_after_step):
@@ -425,7 +334,7 @@ class LoopProgress:
     def report_balance(self) -> None:
         """Print each site's share of a finished job that has a length or splits its batches, and the gain."""
         sites = self._setup.elastic_group
-        if not (sites and (sites.steps.length or self.split) and self.workers.process == 0):
+        if not (sites and (sites.steps.length or self._setup.split) and self.workers.process == 0):
             return
         membership = sites.membership
         if membership.settings.initial_sites and membership.name != membership.members[0]:

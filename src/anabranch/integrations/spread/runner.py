@@ -455,8 +455,7 @@ class Runner:
         return ((optimizer,), {"closure": lambda: loss}) if closure else None
 
     def _on_step_end(self, optimizer: Optimizer, *_: object) -> None:
-        if self._setup.split:
-            self._setup.split.rates.restore()
+        self._setup.events.after_update()
         with self._setup.guard():
             self._count_step(optimizer)
 

@@ -26,7 +26,7 @@ from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
-    from anabranch.integrations.feed.split_feed import LoopSplit
+    from anabranch.integrations.feed.split_feed import SplitFeed
     from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup
@@ -42,6 +42,7 @@ class LoopEvents:
     has_loaded_itself: bool = False  # whether the loop has called `load_state_dict`
     may_poll: bool = False  # whether fixed sites compare the metrics of a scheduler, which may step at any time
     before_step: Callable[[], None] = lambda: None
+    after_update: Callable[[], None] = lambda: None  # of each optimizer, which may not end the step
     after_step: Callable[[], None] = lambda: None
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
@@ -60,7 +61,7 @@ class Setup:
         site_name: The name of the site, or "" if one launcher has started all workers and none may fail.
         site_processes: The processes of that site.
         averages: The moving averages that the loop has named.
-        split: The division of the batches, with `split_batches`.
+        split: The loop's feed, with `split_batches`.
         has_chosen_split: Whether the script has passed either value for that.
     """
 
@@ -76,7 +77,7 @@ class Setup:
     site_name: str = ""
     site_processes: "SiteProcesses | None" = None
     averages: "Averages | None" = None
-    split: "LoopSplit | None" = None
+    split: "SplitFeed | None" = None
     has_chosen_split: bool = False
     open_step: OpenStep = field(default_factory=OpenStep)
     events: LoopEvents = field(default_factory=LoopEvents)

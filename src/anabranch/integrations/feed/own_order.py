@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import is_shuffled_stream
+from anabranch.integrations.feed.accelerate import unwrap_loader
 from anabranch.integrations.feed.samplers import (
     END_OF_DATA,
     find_length,
@@ -20,7 +21,6 @@ from anabranch.integrations.feed.samplers import (
     iter_samplers,
     list_seed_names,
 )
-from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import derive_seed, generator
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -31,25 +31,46 @@ FIXED_ORDER = (
 )
 
 
+class Readers(Protocol):
+    """The processes that read a loop's data, as one of them sees them.
+
+    Attributes:
+        process: The number of this process among those that cannot fail alone.
+        site_seed: A number that differs between sites.
+        process_seed: A number that differs between the processes that need different batches.
+    """
+
+    process: int
+    site_seed: int
+    process_seed: int
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other process can ever take part."""
+
+    def differ(self, number: int) -> bool:
+        """Return whether the processes have different values of `number`. Collective."""
+
+
 class Shuffler:
-    """The seeds of the samplers in `loader` for one of the `workers`, until `undo` closes. Construction is collective.
+    """The seeds of the samplers in `loader` for one of the `readers`, until `undo` closes. Construction is collective.
 
     `seed` is mixed into them, unless the samplers divide one order among the processes.
     """
 
-    def __init__(self, loader: object, workers: Workers, undo: ExitStack, seed: int = 0) -> None:
+    def __init__(self, loader: object, readers: Readers, undo: ExitStack, seed: int = 0) -> None:
         self._samplers = list({id(each): each for each in iter_samplers(loader)}.values())
         parts = [getattr(each, name, None) for each in self._samplers for name in ("rank", "process_index")]
-        is_divided = workers.differ(sum(part for part in parts if isinstance(part, int)))
-        self._parts = (workers.site_seed,) if is_divided else (workers.site_seed, workers.process_seed, seed)
+        is_divided = readers.differ(sum(part for part in parts if isinstance(part, int)))
+        self._parts = (readers.site_seed,) if is_divided else (readers.site_seed, readers.process_seed, seed)
         self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in list_seed_names(x)]
         for entry in self._seeds:
             undo.callback(setattr, *entry)
-        self._streams = [each for each in _iter_datasets(loader) if workers.site_seed and is_shuffled_stream(each)]
+        self._streams = [each for each in _iter_datasets(loader) if readers.site_seed and is_shuffled_stream(each)]
         for stream in self._streams:  # Only its epoch can change its seed, and a trainer sets that too.
             undo.callback(type(stream).set_epoch, stream, stream.epoch)
             undo.callback(vars(stream).pop, "set_epoch", None)
-            stream.set_epoch = partial(_set_shifted_epoch, stream, workers.site_seed)
+            stream.set_epoch = partial(_set_shifted_epoch, stream, readers.site_seed)
 
     @property
     def can_shuffle(self) -> bool:
@@ -99,24 +120,24 @@ class _Rest:
 
 
 class BatchOrder:
-    """The order in which one of the `workers` reads `loader`, given the job's `seed`. Construction is collective.
+    """The order in which one of the `readers` reads `loader`, given the job's `seed`. Construction is collective.
 
     With `keep_order`, it is the loader's own. With `permutes_batches`, the batches of a sampler that has no seed are
     taken in a random order.
     """
 
     def __init__(
-        self, loader: Any, workers: Workers, seed: int, *, keep_order: bool = False, permutes_batches: bool = False
+        self, loader: Any, readers: Readers, seed: int, *, keep_order: bool = False, permutes_batches: bool = False
     ) -> None:
         self.length = find_length(loader)
         self._loader = loader
-        self._workers = workers
+        self._readers = readers
         self._keep_order = keep_order
         self._undo = ExitStack()
-        self._shuffler = Shuffler(loader, workers, self._undo, seed)
+        self._shuffler = Shuffler(loader, readers, self._undo, seed)
         if keep_order:
             self._undo.close()
-        self._needs_order = not (keep_order or workers.is_alone or self._shuffler.can_shuffle)
+        self._needs_order = not (keep_order or readers.is_alone or self._shuffler.can_shuffle)
         has_list = permutes_batches and _has_indices(loader) and find_length(loader) > 0
         self._permutes = self._needs_order and (
             has_list or isinstance(loader, Sequence | Tensor) or _is_sequential(loader)
@@ -131,12 +152,12 @@ class BatchOrder:
 
     def report(self) -> None:
         """Tell the user if the loader has no random order."""
-        if self._workers.process == 0 and self._permutes:
+        if self._readers.process == 0 and self._permutes:
             announce(
                 "The loader has no seeded order, so Anabranch shuffles it, to give each worker an order of its own. "
                 "replica.prepare(loader, keep_order=True) keeps a deliberate order."
             )
-        elif self._workers.process == 0 and self._needs_order:
+        elif self._readers.process == 0 and self._needs_order:
             notice(FIXED_ORDER)
 
     def iter_batches(self, turn: int, skipped: int) -> Iterator[Any]:
@@ -150,7 +171,7 @@ class BatchOrder:
                 if set_epoch := getattr(owner, "set_epoch", None):
                     set_epoch(turn)
             rest, count = self._arrange(generator(shuffler.derive_seed(turn)), skipped)
-            for batch in _begin_pass(rest, derive_seed(shuffler.derive_seed(turn), self._workers.process_seed)):
+            for batch in _begin_pass(rest, derive_seed(shuffler.derive_seed(turn), self._readers.process_seed)):
                 count += 1
                 if count > skipped:
                     yield batch
@@ -192,7 +213,7 @@ def _begin_pass(loader: Iterable[Any], seed: int) -> Iterator[Any]:
     """
     if not isinstance(loader, DataLoader):
         return iter(loader)
-    source = getattr(loader, "base_dataloader", loader)  # inside Accelerate's wrapper, which starts it lazily
+    source = unwrap_loader(loader)  # Accelerate's wrapper starts it lazily.
     original = source.generator
     source.generator = generator(seed)
     try:

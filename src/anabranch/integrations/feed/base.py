@@ -1,0 +1,81 @@
+"""`Feed`, the owner of a loop's data."""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from typing import TYPE_CHECKING, Any, Protocol
+
+from anabranch.errors import UsageError
+from anabranch.integrations.feed.own_order import Shuffler
+from anabranch.utils.notices import notice
+
+if TYPE_CHECKING:
+    from anabranch.strategies.sync.elastic_group import ElasticGroup
+
+
+class Order(Protocol):
+    """The batches that a process reads from one loader. A pass has `length` of them, or 0 if that is not known."""
+
+    length: int
+
+    def iter_batches(self, turn: int, skipped: int) -> Iterator[Any]:
+        """Yield endless passes from that with the number `turn`, without the first `skipped` batches."""
+
+    def report(self) -> None:
+        """Tell the user if the order is not what the loop may expect."""
+
+    def close(self) -> None:
+        """Leave the loader as it was."""
+
+
+class Feed(ABC):
+    """The owner of a loop's data among these `sites`, if it has any. The methods are collective.
+
+    It opens the loaders, counts the items by which a step is weighted, and begins and ends the data of each step.
+    """
+
+    def __init__(self, sites: "ElasticGroup | None") -> None:
+        self._sites = sites
+
+    @abstractmethod
+    def open_order(
+        self, loader: Any, seed: int, number: int = 0, *, keep_order: bool = False, permutes_batches: bool = False
+    ) -> Order:
+        """Return the batches of `loader` for a user's own loop, in which it has that `number`.
+
+        The other arguments are those of `BatchOrder`. They do not apply to the order of a job that splits its batches.
+        """
+
+    @abstractmethod
+    def make_shufflers(
+        self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
+    ) -> list[Shuffler]:
+        """Note a trainer's `loaders`. If it `reorders`, return what gives them their own order until `undo` closes."""
+
+    @abstractmethod
+    def handing_out(self, batch: object, *, is_in_loop: bool) -> AbstractContextManager[None]:
+        """Wrap the time for which a user's own loop has `batch`. Unless it `is_in_loop`, a thread prefetches it."""
+
+    @abstractmethod
+    def begin_step(self) -> None:
+        """Check the data of the step that now begins."""
+
+    @abstractmethod
+    def end_step(self) -> None:
+        """End the data of the step that the loop has just taken."""
+
+    @property
+    @abstractmethod
+    def counts_items(self) -> bool:
+        """Whether the job weights the present step by its items."""
+
+    def count_tokens(self, tokens: float, *, has_ranks: bool) -> None:
+        """Let the site's next step count by the `tokens` of all its processes. A loop that `has_ranks` cannot."""
+        if not 0 <= tokens < math.inf:
+            raise UsageError(f"tokens must be finite and at least 0, got {tokens}.")
+        sites = self._sites
+        if sites and self.counts_items:
+            sites.steps.count_items(sites.membership.processes.sum(tokens)[0], is_total=True)
+        elif sites or has_ranks:
+            notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")
