@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-import anabranch.integrations.attachment  # what the trainer callbacks share
+import anabranch.integrations.frameworks.attach  # what the trainer callbacks share
 from anabranch.cli.main import COMMANDS
 
 FEATURES = {

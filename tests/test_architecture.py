@@ -134,6 +134,31 @@ def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
     assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
 
 
+INTEGRATION_LEVELS = [{"compat"}, {"feed"}, {"spread"}, {"frameworks"}, {"lightning", "transformers", "__init__"}]
+
+
+def test_parts_of_integrations_import_only_those_below_them() -> None:
+    level = {part: number for number, parts in enumerate(INTEGRATION_LEVELS) for part in parts}
+    wrong = []
+    for path in (ROOT / "integrations").rglob("*.py"):
+        part = path.relative_to(ROOT / "integrations").parts[0].removesuffix(".py")
+        for imported in re.findall(r"(?:from|import) anabranch\.integrations(?:\.| import )(\w+)", path.read_text()):
+            if imported != part and level[imported] >= level[part]:
+                wrong.append(f"{path.name} imports {imported}")
+    assert not wrong
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_only_the_feed_weights_a_step_and_only_attach_reaches_into_spread() -> None:
+    def list_in_integrations(pattern):
+        return {name.removeprefix("integrations/") for name in list_users(pattern) if name.startswith("integrations/")}
+
+    assert list_in_integrations(r"\.count_items\(") == {"feed/base.py", "feed/own_feed.py", "feed/split_feed.py"}
+    assert list_in_integrations(r"GradientWeight\(|weight\.set\(|share\.is_spare =") == {"feed/split_feed.py"}
+    assert list_in_integrations(r"(?<!def )get_progress\(") == {"frameworks/attach.py"}
+
+
 @pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     paths = {".".join(p.relative_to(ROOT.parent).with_suffix("").parts): p for p in ROOT.rglob("*.py")}

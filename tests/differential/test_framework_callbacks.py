@@ -7,7 +7,7 @@ import torch
 from framework_runs import run_lightning_with, run_transformers
 from safetensors.torch import load_file, save_file
 
-from anabranch.integrations.attachment import FORMAT
+from anabranch.integrations.frameworks.attachment import FORMAT
 from anabranch.models import extra_state
 
 DILOCO = {"strategy": "diloco", "every": 4}

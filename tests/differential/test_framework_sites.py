@@ -21,7 +21,7 @@ from test_framework_callbacks import (
 from warm_python import python
 
 from anabranch.errors import UsageError
-from anabranch.integrations.ddp_sites import arrange_sites
+from anabranch.integrations.frameworks.ddp_sites import arrange_sites
 
 ONE_SITE = [[0], [1], [2], [3]]
 ALLREDUCE = {"strategy": "allreduce"}

@@ -13,8 +13,9 @@ from time_limits import scale_timeout
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import Attachment
-from anabranch.integrations.joined import JoinedTrainer, Length
+from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
+from anabranch.integrations.spread.handle import get_progress
 from anabranch.models import extra_state
 from anabranch.strategies.sync import tuner
 
@@ -37,7 +38,7 @@ def run_partner(site, after_step, tokenizer=None):
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     job = JoinedTrainer(Length(12, 4, False), {})
     with anabranch.spread(model, optimizer, "averaging", every=2, steps=job.make_plan(tokenizer), **site) as replica:
-        job.enter(replica)
+        job.enter(get_progress(replica))
         for row in replica.batches(make_rows("east")):
             optimizer.zero_grad()
             model(**row)["loss"].backward()
@@ -64,7 +65,7 @@ def test_auto_chooses_for_the_length_on_which_the_sites_have_agreed(site, monkey
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         job = JoinedTrainer(Length(steps, 4, False), {})
         with anabranch.spread(model, optimizer, "auto", every=1, steps=job.make_plan(), site=name, **site) as replica:
-            job.enter(replica)
+            job.enter(get_progress(replica))
             for row in replica.batches(make_rows(name)):
                 optimizer.zero_grad()
                 model(**row)["loss"].backward()

@@ -14,7 +14,7 @@ from anabranch.cli.main import main
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.options import parse_run_config
 from anabranch.experiments.comparison.terms import parse_candidates
-from anabranch.integrations.attachment import Settings
+from anabranch.integrations.frameworks.attachment import Settings
 from anabranch.optim import DEFAULT_RULE
 from anabranch.planning.candidates import parse_strategies
 from anabranch.strategies import CATALOGUE, Allreduce, Averaging, DiLoCo, Downpour, Gossip, Hosting, StreamingDiLoCo

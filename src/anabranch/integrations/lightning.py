@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites, read_header
-from anabranch.integrations.compat import find_averaged_model
-from anabranch.integrations.joined import JoinedTrainer
-from anabranch.integrations.lightning_packages import find_classes
-from anabranch.integrations.lightning_site import LightningSite, measure_length
-from anabranch.integrations.lightning_split import LightningSplit
+from anabranch.integrations.frameworks.attach import attach
+from anabranch.integrations.frameworks.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
+from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter, get_scaler
+from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
@@ -95,54 +88,10 @@ class SpreadCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
         """Attach the distributed strategy to the optimizers, and restore its state when resuming from a checkpoint."""
-        settings = self._settings
-        states = self._loaded
+        adapter = LightningAdapter(trainer, module, self._loaded)
         self._loaded = None
-        job = None
-        split = None
-        if names_sites(settings.options):
-            job = JoinedTrainer(measure_length(trainer), read_header(_select_state(states, trainer.global_rank)))
-            split = LightningSplit(trainer) if settings.options.get("split_batches") else None
-            batch = None if split else getattr(trainer.train_dataloader, "batch_size", None)
-            examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
-            settings = settings.with_defaults(steps=job.make_plan(), examples_per_step=examples)
-            averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
-            if averages:
-                averages += settings.options.get("averages") or ()
-                settings = replace(settings, options={**settings.options, "averages": averages})
-        steps = trainer.num_training_batches / trainer.accumulate_grad_batches
-        attachment = Attachment(
-            settings,
-            module,
-            trainer.optimizers,
-            wrapper=trainer.strategy.model or module,
-            scaler=_get_scaler(trainer),
-            size=trainer.world_size,
-            steps_per_epoch=math.ceil(steps) if math.isfinite(steps) else None,
-            describe_job=job.describe if job else None,
-        )
-        self._attachment = attachment
-        self.replica = attachment.replica
-        if states is not None:
-            attachment.resume(_select_state(states, attachment.rank), trainer.ckpt_path)
-        # Callbacks are not called for checkpoints that hold only weights.
-        attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
-        attachment.before_finishing = partial(_share_averages, attachment, trainer)
-        # Lightning calls the hooks that begin and end a phase in the same order, so a hook of this callback could not
-        # enclose those of a callback that swaps the weights.
-        validation = trainer.fit_loop.epoch_loop.val_loop
-        attachment.wrap(validation, "run", attachment.synchronized)
-        attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
-        attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
-        for callback in trainer.callbacks:
-            if isinstance(callback, find_classes("callbacks.StochasticWeightAveraging")):
-                attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
-        if job:
-            with attachment.aborting():
-                if split:
-                    split.attach(attachment)
-                job.enter(attachment.replica)
-                LightningSite(attachment, job, trainer, split)
+        self._attachment = attach(adapter, self._settings)
+        self.replica = self._attachment.replica
 
     def on_train_batch_end(self, trainer: Trainer, _module: LightningModule, outputs: Any, *_: Any) -> None:
         """Pass the training loss on to the job's status, as often as the trainer logs."""
@@ -159,7 +108,7 @@ class SpreadCallback(Callback):
     def on_before_optimizer_step(self, trainer: Trainer, module: LightningModule, optimizer: Optimizer) -> None:
         """Average the gradients before Lightning clips them, if the strategy is "allreduce"."""
         if self.replica and module.automatic_optimization:
-            self.replica.average_gradients(optimizer, scaler=_get_scaler(trainer))
+            self.replica.average_gradients(optimizer, scaler=get_scaler(trainer))
 
     def on_save_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add every rank's optimizer and strategy state to `checkpoint`, so that training can resume exactly."""
@@ -175,50 +124,6 @@ class SpreadCallback(Callback):
         """Detach the strategy, and report the exception to the other ranks."""
         if self._attachment:
             self._attachment.abort(exception)
-
-
-@contextmanager
-def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
-    _share_averages(attachment, trainer)
-    with attachment.synchronized():
-        yield
-
-
-def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
-    """Average over all ranks each moving-average model that Lightning's weight-averaging callbacks maintain.
-
-    Each rank computes such a model from its own weights, but a checkpoint stores only one.
-    """
-    for callback in trainer.callbacks:
-        if (average := find_averaged_model(callback)) is not None:
-            attachment.average_parameters(average)
-
-
-@contextmanager
-def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator[None]:
-    """Average the parameters of `module` over all ranks when the context exits.
-
-    The context wraps Lightning hooks that may replace the weights with a moving average, which differs between ranks.
-    """
-    yield
-    attachment.average_parameters(module)
-
-
-@contextmanager
-def _loading_average(attachment: Attachment, module: nn.Module) -> Iterator[None]:
-    if attachment.is_site and attachment.is_active:  # The remaining epoch only measures the batch-norm statistics.
-        attachment.end_training()
-    with _averaging_afterwards(attachment, module):
-        yield
-    module.load_state_dict(module.state_dict())  # so that the strategy does not take the change for an update
-
-
-def _select_state(states: list[Tensor] | None, rank: int) -> bytes | None:
-    return states[rank].cpu().numpy().tobytes() if states and rank < len(states) else None
-
-
-def _get_scaler(trainer: Trainer) -> Any:
-    return getattr(trainer.precision_plugin, "scaler", None)
 
 
 def _gather(content: bytes, trainer: Trainer) -> list[Tensor]:

@@ -1,28 +1,24 @@
 """A callback that runs a distributed strategy in the `Trainer` of Hugging Face transformers."""
 
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
 import transformers
 from transformers import Trainer, TrainerCallback
-from transformers.trainer_utils import has_length
 
 from anabranch.errors import UsageError
-from anabranch.integrations.attachment import (
-    SHARDING_REMEDY,
+from anabranch.integrations.compat import RUN_EPOCH
+from anabranch.integrations.frameworks.attach import attach
+from anabranch.integrations.frameworks.attachment import (
     Attachment,
     Settings,
     check_not_sharded,
     names_sites,
-    read_header,
 )
-from anabranch.integrations.compat import RUN_EPOCH
-from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.frameworks.transformers.adapter import TrainerAdapter
+from anabranch.integrations.frameworks.transformers.site import TrainerSite
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
-from anabranch.integrations.trainer_patches import TrainerSite, TrainingCall, get_state_path, patch_trainer
-from anabranch.integrations.trainer_split import TrainerSplit
 from anabranch.strategies.registry.parser import StrategyLike
 
 __all__ = ["SpreadCallback"]
@@ -89,72 +85,12 @@ class SpreadCallback(TrainerCallback):
         if self._site:
             self._site.request_actions(ends_epoch=True)
 
-    def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:  # noqa: ARG002
         """Attach the distributed strategy to the optimizer, and restore its state when resuming from a checkpoint."""
-        call = _find_training_call()
-        trainer = call.trainer
-        checkpoint = call.checkpoint if state.global_step else None
-        if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-            raise UsageError(
-                f"The Trainer has DeepSpeed or FSDP enabled. Remove the deepspeed or fsdp option. {SHARDING_REMEDY}"
-            )
+        adapter = TrainerAdapter(objects)
         if self._attachment:  # the trainer does not tell callbacks when training fails
             self._attachment.abort(UsageError("Training was started again before it had ended."))
         self._site = None
-        loader = objects["train_dataloader"]
-        scaler = trainer.accelerator.scaler
-        settings = self._settings
-        epoch_steps = count_steps(len(loader), args.gradient_accumulation_steps) if has_length(loader) else 0
-        job = None
-        split = None
-        if names_sites(settings.options):
-            header = read_header(_read_state(checkpoint, args.process_index))
-            job = JoinedTrainer(Length(state.max_steps, epoch_steps, args.max_steps > 0), header)
-            split = TrainerSplit(trainer, loader) if settings.options.get("split_batches") else None
-            batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-            settings = settings.with_defaults(
-                steps=job.make_plan(objects.get("processing_class")), examples_per_step=None if split else batch
-            )
-        attachment = Attachment(
-            settings,
-            objects["model"],
-            [objects["optimizer"]],
-            wrapper=trainer.model_wrapped,
-            scaler=scaler,
-            size=args.world_size,
-            steps_per_epoch=epoch_steps or None,
-            describe_job=job.describe if job else None,
-        )
-        self._attachment = attachment
-        self.replica = attachment.replica
-        if checkpoint is not None:
-            attachment.resume(_read_state(checkpoint, attachment.rank), checkpoint)
-        patch_trainer(attachment, call)
-        if job:
-            with attachment.aborting():
-                if split:
-                    split.attach(attachment, job.stored_divisor)
-                job.enter(attachment.replica)
-                self._site = TrainerSite(attachment, job, call, loader, split)
-
-
-def _read_state(checkpoint: str | None, rank: int) -> bytes | None:
-    path = get_state_path(checkpoint, rank) if checkpoint else None
-    return path.read_bytes() if path and path.is_file() else None
-
-
-def _find_training_call() -> TrainingCall:
-    """Return the running trainer, and the arguments with which it was started.
-
-    The trainer passes none of these to its callbacks, so they are read from the call stack.
-    """
-    frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        variables = frame.f_locals
-        if isinstance(variables.get("self"), Trainer) and "resume_from_checkpoint" in variables:
-            names = ("self", "resume_from_checkpoint", "trial", "ignore_keys_for_eval")
-            values: list[Any] = [variables.get(name) for name in names]
-            return TrainingCall(*values)
-    raise UsageError(
-        "SpreadCallback was not called by transformers.Trainer.train. Use anabranch.spread in other loops."
-    )
+        self._attachment = attach(adapter, self._settings)
+        self._site = adapter.site
+        self.replica = self._attachment.replica

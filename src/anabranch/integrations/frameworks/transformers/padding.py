@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from anabranch.integrations import compat
-from anabranch.integrations.attachment import Attachment
+from anabranch.integrations.frameworks.attachment import Attachment
 
 _PADDING = object()
 

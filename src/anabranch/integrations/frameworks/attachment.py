@@ -1,4 +1,4 @@
-"""Code that the Lightning and transformers callbacks share: starting and ending `spread`, and checkpointing."""
+"""The link between a trainer and `spread` while it trains: its patches, its checkpoints and its end."""
 
 import dataclasses
 import functools
@@ -6,23 +6,21 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import safetensors.torch
 import torch
 import torch.distributed as dist
 from safetensors import SafetensorError
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.integrations.ddp_sites import DDPSite, connect_all_sites, describe_sites, find_site
+from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
 from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.integrations.spread.connection import open_spread_session
-from anabranch.integrations.spread.handle import get_progress
-from anabranch.integrations.spread.interface import spread
+from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
@@ -74,22 +72,54 @@ class Settings:
         return dataclasses.replace(self, options={**options, **self.options})
 
 
-class Attachment:
-    """The link between a Lightning or transformers trainer and a distributed strategy, for one training run.
+class TrainerParts(NamedTuple):
+    """The objects of a framework's trainer.
 
-    It calls `anabranch.spread`, patches the trainer, and saves and restores each rank's state. A site is a group of
-    ranks that trains one copy of the model with DDP, while the strategy synchronizes the sites. Construction is
-    collective.
-
-    Args:
-        settings: The arguments of the callback.
+    Attributes:
         module: The module that is trained.
         optimizers: The framework's optimizers.
         wrapper: The module as the framework calls it, usually in a `DistributedDataParallel` wrapper.
         scaler: The framework's `GradScaler`, or None.
         size: The number of ranks, according to the framework.
         steps_per_epoch: The number of optimizer steps in an epoch, if the framework knows it.
-        describe_job: Function that returns what a site's checkpoints store of its job.
+    """
+
+    module: nn.Module
+    optimizers: Sequence[Any]
+    wrapper: nn.Module
+    scaler: Any = None
+    size: int = 1
+    steps_per_epoch: int | None = None
+
+
+class JobLink(NamedTuple):
+    """The part of an `Attachment` that only a site of a job has.
+
+    Attributes:
+        loaded_checksums: Those of the weights that the trainer had before the job could replace them.
+        describe: Function that returns what the site's checkpoints store of its job.
+        end_training: Collective function that runs the last round, and stays connected.
+    """
+
+    loaded_checksums: list[int]
+    describe: Callable[[], Mapping[str, Any]]
+    end_training: Callable[[], None]
+
+
+class Attachment:
+    """The link between a framework's trainer and a distributed strategy, for one training run. `attach` creates it.
+
+    It patches the trainer, and saves and restores each rank's state. A site is a group of ranks that trains one copy of
+    the model with DDP, while the strategy synchronizes the sites.
+
+    Args:
+        parts: The trainer's objects.
+        replica: The result of `anabranch.spread` for them.
+        undo: The first value of that attribute.
+        strict: Whether a checkpoint without a usable state is an error.
+        site: The first value of that attribute.
+        process_group: The group that `spread` was given, if any.
+        job: The link to the job, if the trainer is a site of one.
 
     Attributes:
         replica: The `Spread` handle that `anabranch.spread` has returned.
@@ -104,63 +134,34 @@ class Attachment:
 
     def __init__(
         self,
-        settings: Settings,
-        module: nn.Module,
-        optimizers: Sequence[Any],
+        parts: TrainerParts,
+        replica: Spread,
+        undo: ExitStack,
         *,
-        wrapper: nn.Module,
-        scaler: Any,
-        size: int,
-        steps_per_epoch: int | None,
-        describe_job: Callable[[], Mapping[str, Any]] | None = None,
+        strict: bool,
+        site: DDPSite | None,
+        process_group: Any,
+        job: JobLink | None,
     ) -> None:
-        self._describe_job = describe_job
-        self._strict = settings.strict
-        self._scaler = scaler
-        self._optimizers = unwrap_optimizers(optimizers)
-        self._module = module
-        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        self.replica = replica
+        self.undo = undo
+        self.site = site
+        self.is_site = job is not None
+        self.is_active = True
+        self.before_finishing: Callable[[], None] = lambda: None
+        self._job = job
+        self._strict = strict
+        self._scaler = parts.scaler
+        self._optimizers = unwrap_optimizers(parts.optimizers)
+        self._module = parts.module
+        self._parameters = list_trained(parts.module)
+        self._size = parts.size
+        self._process_group = process_group
         self._final_state: dict[str, Tensor] | None = None
         self._final_checksums: list[int] = []
-        check_not_sharded(wrapper)
-        wrappers = [part for part in wrapper.modules() if isinstance(part, DistributedDataParallel)]
-        options: dict[str, Any] = {"steps_per_epoch": steps_per_epoch, **settings.options}
-        self.site: DDPSite | None = None
-        self.is_site = names_sites(options)
-        if not self.is_site and options.pop("split_batches", None):
-            notice("split_batches has no effect, because this trainer joins no job. Pass join or token_file too.")
-        # A running job replaces the weights of a site that joins it.
-        self._loaded_checksums = self._compute_checksums() if self.is_site else None
-        if self.is_site:
-            options |= _find_site_group(options, size, wrappers)
-        elif (group := options.get("process_group")) is not None:
-            options["process_group"] = group() if callable(group) else group
-            self.site = find_site(options["process_group"], size, wrappers)
-        self._process_group = options.get("process_group")
-        self._size = size
-        with ExitStack() as undo:
-            if self.site:
-                undo.enter_context(self.site.confining_ddp())
-                options.setdefault("broadcast_buffers", all(part.broadcast_buffers for part in wrappers))
-                if options.get("examples") is not None:  # the ranks of a site must give it the same weight
-                    options["examples"] = self.site.add(options["examples"])
-            trained = _with_other_parameters(module, wrapper, self._optimizers)
-            self.replica = spread(trained, optimizers, settings.strategy, **options)
-            self.undo = undo.pop_all()
-            self.is_active = True
-        self._is_group = bool(self.site) or (self.is_site and size > 1)
-        self.rank = dist.get_rank() if self._is_group else 0 if self.is_site else self.replica.rank
-        self.before_finishing: Callable[[], None] = lambda: None
+        self._is_group = bool(site) or (self.is_site and parts.size > 1)
         self._undo_last = ExitStack()  # outlasts `undo`, because a trainer may finish early to load its best model
-        if not (self.site or self.is_site) and self.replica.size != size:
-            error = UsageError(
-                f"The job has {self.replica.size} ranks, but the trainer divides the data among {size}. Configure the "
-                "trainer for distributed training, for example with use_cpu=True or devices=N."
-            )
-            self.abort(error)
-            raise error
-        for part in wrappers:
-            part.require_forward_param_sync = False  # keeps the buffers that each rank restores
+        self.rank = dist.get_rank() if self._is_group else 0 if self.is_site else replica.rank
 
     def connect(self) -> AbstractContextManager[Communicator]:
         """Return a context manager that yields a communicator over all ranks of the trainer. Collective."""
@@ -284,7 +285,8 @@ class Attachment:
 
     def end_training(self) -> None:
         """Run the last round of a site, and stay connected. Collective."""
-        get_progress(self.replica).end_training()
+        assert self._job is not None
+        self._job.end_training()
 
     def _share_final_weights(self, comm: Communicator, *, has_changed: bool) -> None:
         if len(set(all_gather_object(comm, has_changed))) > 1:
@@ -349,8 +351,8 @@ class Attachment:
             "sites": self._layout,
             "copies": copies,
         }
-        if self._describe_job:
-            header |= {"format": FORMAT, "job": self._describe_job()}
+        if self._job:
+            header |= {"format": FORMAT, "job": self._job.describe()}
         tensors[_HEADER] = extra_state.encode("optimizer", header)
         # safetensors rejects tensors that share memory.
         layout = torch.contiguous_format
@@ -399,7 +401,7 @@ class Attachment:
             problem = f"was saved with {old}, but this run has {new}"
         elif changes := _describe_changes(header.get("options"), list_options(self.replica.strategy)):
             problem = f"was saved with {changes}"
-        elif header["checksums"] != (self._loaded_checksums or self._compute_checksums()):
+        elif header["checksums"] != (self._job.loaded_checksums if self._job else self._compute_checksums()):
             problem = "has a strategy state that belongs to other weights than those that the trainer has loaded"
         return tensors, header, problem
 
@@ -437,14 +439,9 @@ class Attachment:
         return [compute_checksum(parameter) for parameter in self._parameters]
 
 
-def _with_other_parameters(module: nn.Module, wrapper: nn.Module, optimizers: Sequence[Any]) -> nn.Module:
-    """Return `module`, or if the `optimizers` also train parameters outside it, as of a loss, a module with all."""
-    known = {id(p) for p in module.parameters()}
-    trained = (p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
-    others = [p for p in trained if p.requires_grad and id(p) not in known]
-    if not all(isinstance(p, nn.Parameter) for p in others):
-        raise UsageError("The optimizer trains a plain tensor outside the model. Make it a torch.nn.Parameter.")
-    return nn.ModuleDict({"model": wrapper, "others": nn.ParameterList(others)}) if others else module
+def list_trained(module: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters whose checksums tie a rank's state to the trainer's checkpoint."""
+    return [p for p in module.parameters() if p.requires_grad]
 
 
 def read_header(content: bytes | None) -> dict[str, Any]:
@@ -462,28 +459,6 @@ def names_sites(options: Mapping[str, Any]) -> bool:
     """
     names = ("store", "join", "token", "token_file")
     return any(options.get(name) is not None for name in names) or bool(options.get("survive"))
-
-
-def _find_site_group(
-    options: Mapping[str, Any], size: int, wrappers: Sequence[DistributedDataParallel]
-) -> dict[str, Any]:
-    """Return the `process_group` keyword that makes `spread` treat the trainer's `size` ranks as a single worker.
-
-    The group is that of the trainer's DDP `wrappers`, and the result is empty without DDP. Raise a `UsageError` if the
-    user's `options` for `spread` set `process_group`, or set `survive` with several ranks.
-    """
-    if options.get("process_group") is not None:
-        raise UsageError(
-            "process_group cannot be combined with store or survive, with which all ranks of the trainer form one site "
-            "(a single worker of the job). Remove process_group."
-        )
-    if size > 1 and options.get("survive"):
-        raise UsageError(
-            f"survive=True does not work with a trainer of {size} ranks. The trainer cannot survive the loss of one of "
-            "its own ranks, because it gathers logs from all of them. Start a separate trainer for each machine or "
-            "cluster, and connect them with store='HOST:PORT' instead of survive."
-        )
-    return {"process_group": wrappers[0].process_group} if size > 1 and wrappers else {}
 
 
 def check_not_sharded(module: nn.Module) -> None:

@@ -10,25 +10,12 @@ from itertools import islice
 from typing import Any
 from warnings import catch_warnings
 
-from anabranch.errors import UsageError
 from anabranch.integrations import compat
-from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.samplers import find_length
-from anabranch.integrations.joined import JoinedTrainer, Length, count_steps
-from anabranch.integrations.lightning_split import LightningSplit
-
-
-def measure_length(trainer: Any) -> Length:
-    """Return the length that `trainer` would have alone."""
-    if not trainer.lightning_module.automatic_optimization:
-        raise UsageError(
-            "A Lightning module with manual optimization cannot join a job, because its steps cannot be skipped. Use "
-            "automatic optimization, or anabranch.spread in your own loop."
-        )
-    steps = count_steps(trainer.estimated_stepping_batches)
-    epoch_steps = count_steps(trainer.num_training_batches, trainer.accumulate_grad_batches)
-    return Length(steps, epoch_steps, steps == trainer.max_steps)
+from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
+from anabranch.integrations.frameworks.lightning.split import LightningSplit
 
 
 class _Repeated:

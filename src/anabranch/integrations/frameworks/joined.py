@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from anabranch.integrations.feed.own_order import Shuffler
-from anabranch.integrations.spread.handle import Spread, get_progress
 from anabranch.integrations.spread.plan import LoopPlan
+from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.sites import hash_text
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -68,9 +68,9 @@ class JoinedTrainer:
         divisor = {"loss divisor": split.loss_divisor} if split else {}
         return length | {"reorders": self._reorders, **sites, **divisor}
 
-    def enter(self, replica: Spread) -> None:
-        """Agree on the length, now that `replica` has the state with which it will train. Collective."""
-        self._progress = get_progress(replica)
+    def enter(self, progress: LoopProgress) -> None:
+        """Agree on the length, now that the loop with that `progress` has the state for its training. Collective."""
+        self._progress = progress
         self._workers = self._progress.workers
         own = self.own
         steps, epoch_steps = self._progress.agree_on_length(self.steps, self.epoch_steps)
@@ -97,6 +97,15 @@ class JoinedTrainer:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""
         seed = self._progress.seed if seed is None else seed
         return self._progress.feed.make_shufflers(loaders, undo, seed, reorders=self._reorders)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the site's next step is a round of gradients."""
+        return self._progress.is_exact
+
+    def count_tokens(self, tokens: float) -> None:
+        """Let an exact step of added batches count by the `tokens` of all processes. Collective."""
+        self._progress.feed.count_tokens(tokens, has_ranks=False)
 
     def skip_idle_step(self) -> bool:
         """Skip the job's next step if the site has no part of its batch, and return whether it did. Collective."""
@@ -129,9 +138,9 @@ class JoinedTrainer:
         """Return the means of the `metrics` over the examples of all sites, or else over the sites. Collective."""
         return self._workers.average(self._progress.steps, metrics, examples, may_lack_weights=True, kind=kind)
 
-    def gather(self, kind: str, values: Mapping[str, float]) -> dict[str, dict[str, float]]:
-        """Return the `values` of each site, by its name. Collective."""
-        return self._workers.gather(kind, self._progress.steps, values)
+    def gather(self, kind: str, values: Mapping[str, float], step: int | None = None) -> dict[str, dict[str, float]]:
+        """Return the `values` of each site at `step`, by its name. Default: the site's own step. Collective."""
+        return self._workers.gather(kind, self._progress.steps if step is None else step, values)
 
     def share_stop(self, *, wants_stop: bool) -> bool:
         """Return whether any site stops now. One that has missed evaluations could not tell by itself. Collective."""

@@ -10,13 +10,13 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
-from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.feed.cutting import Microbatch
 from anabranch.integrations.feed.recipe import propose_recipe
 from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
-from anabranch.integrations.lightning_packages import find_classes
-from anabranch.integrations.spread.handle import get_progress
+from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.lightning.packages import find_classes
 
 
 class LightningSplit:
@@ -39,15 +39,12 @@ class LightningSplit:
         self.step_examples = 0.0
         self.epoch_examples = 0.0
 
-    def attach(self, attachment: Attachment) -> None:
+    def take_share(self, attachment: Attachment, feed: SplitFeed) -> None:
         """Agree on the job's batch, for as long as `attachment` lasts. Collective."""
         trainer = self._trainer
         self._attachment = attachment
-        progress = get_progress(attachment.replica)
-        assert progress.split is not None
-        self._split = progress.split
-        progress.confirm_entry()
-        self._loader = self._split.open(self._source, self._own, self._find_limit())
+        self._feed = feed
+        self._loader = self._feed.open(self._source, self._own, self._find_limit())
         attachment.undo.callback(lambda: self._loader.close())
         needed = math.ceil(self._loader.order.recipe.batch / (self._source.microbatch * trainer.world_size))
         if needed > self._accumulate:  # This site may come to take the whole batch.
@@ -58,7 +55,7 @@ class LightningSplit:
         """Take the batches from the loader that the trainer has just reloaded."""
         self._loader.close()
         self._source = _find_source(self._trainer)
-        self._loader = self._split.open_further(self._source, limit=self._find_limit())
+        self._loader = self._feed.open_further(self._source, limit=self._find_limit())
         self._stretch_validation()
 
     def _find_limit(self) -> int | None:
@@ -92,7 +89,7 @@ class LightningSplit:
         if self._step != trainer.global_step:
             self._step = trainer.global_step
             part = self._loader.read(0, self._step)
-            self._split.count_part(part)
+            self._feed.count_part(part)
             self._microbatches = part.microbatches
             self.step_examples = part.items
             self.epoch_examples += self.step_examples
@@ -114,7 +111,7 @@ class LightningSplit:
     def __next__(self) -> tuple[Any, int, int]:
         index, indices = self._locate()
         microbatch = self._microbatches[index - indices.stop]
-        self._split.begin_microbatch(microbatch, len(self._microbatches), divisor=len(indices))
+        self._feed.begin_microbatch(microbatch, len(self._microbatches), divisor=len(indices))
         self.done = self.ends_epoch()
         return microbatch.inputs, index, 0
 

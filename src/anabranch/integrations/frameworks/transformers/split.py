@@ -18,12 +18,13 @@ from torch import Tensor
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
-from anabranch.integrations.attachment import Attachment
 from anabranch.integrations.feed.cutting import StepPart, weigh_by_tokens
 from anabranch.integrations.feed.recipe import LossDivisor, check_one_microbatch, propose_recipe
 from anabranch.integrations.feed.source import ExampleSource
-from anabranch.integrations.spread.handle import get_progress
-from anabranch.integrations.trainer_padding import pad_step
+from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.integrations.frameworks.transformers.padding import pad_step
 from anabranch.utils.notices import notice
 
 STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
@@ -57,20 +58,15 @@ class TrainerSplit:
             )
         self._losses = list[tuple[int, Tensor, float]]()  # each step since the last log, its loss and its items
 
-    def attach(self, attachment: Attachment, stored_divisor: int) -> None:
-        """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective.
-
-        `stored_divisor` is the job's `loss_divisor` in the checkpoint from which the trainer resumes, or 0.
-        """
-        self._progress = get_progress(attachment.replica)
-        assert self._progress.split is not None
-        self._split = self._progress.split
-        self._progress.confirm_entry()
+    def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:
+        """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective."""
+        self._job = job
+        self._feed = feed
         divisor = LossDivisor(self._trainer.accelerator.gradient_accumulation_steps, is_settled=False)
-        if stored_divisor:
-            divisor = LossDivisor(stored_divisor, is_settled=True)
-        self._loader = self._split.open(self._source, self._own, divisor=divisor)
-        set_loss_divisor(attachment, self._trainer, self._split.loss_divisor)
+        if job.stored_divisor:
+            divisor = LossDivisor(job.stored_divisor, is_settled=True)
+        self._loader = self._feed.open(self._source, self._own, divisor=divisor)
+        set_loss_divisor(attachment, self._trainer, self._feed.loss_divisor)
         attachment.undo.callback(self._loader.close)
         if self._own.group > 1:
             check_one_microbatch(self._own, self._loader.order.recipe)
@@ -90,9 +86,9 @@ class TrainerSplit:
             if self._trainer.args.average_tokens_across_devices:
                 part = weigh_by_tokens(part, own_tokens, own_tokens)
             else:
-                processes = self._split.processes
+                processes = self._feed.processes
                 part = weigh_by_tokens(part, own_tokens, processes.sum(own_tokens)[0], processes.size)
-        self._split.count_part(part)
+        self._feed.count_part(part)
         return pad_step([part], count), tokens
 
     def _read_step(self, count: int) -> StepPart:
@@ -114,7 +110,7 @@ class TrainerSplit:
         trainer.current_gradient_accumulation_steps = len(part.microbatches)
         for microbatch in part.microbatches:
             accelerator.sync_gradients = microbatch is part.microbatches[-1]
-            self._split.begin_microbatch(microbatch)
+            self._feed.begin_microbatch(microbatch)
             with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
                 loss = training_step(model, microbatch.inputs, *args, **kwargs)
             if microbatch.weight:
@@ -134,7 +130,7 @@ class TrainerSplit:
         """Replace the trainer's losses since its last log with those of the whole batches. Collective."""
         if not self._losses:
             return
-        processes = self._split.processes
+        processes = self._feed.processes
         losses = processes.sum(*torch.stack([loss for _, loss, _ in self._losses]).tolist())
         steps = Counter[int]()
         sums: Any = Counter()
@@ -144,7 +140,7 @@ class TrainerSplit:
                 sums.update({f"loss {bucket}": items * loss / processes.size, f"items {bucket}": items})
         self._losses.clear()
         totals: Any = Counter()
-        for answer in self._progress.workers.gather("loss", self._trainer.state.global_step, sums).values():
+        for answer in self._job.gather("loss", sums, self._trainer.state.global_step).values():
             totals.update(answer)
         if means := [totals[f"loss {x}"] / totals[f"items {x}"] for x in steps.elements() if totals[f"items {x}"]]:
             compat.set_unlogged_loss(self._trainer, sum(means) / len(means) * steps.total())

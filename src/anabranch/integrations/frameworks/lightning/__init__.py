@@ -1,0 +1,1 @@
+"""The adapter and the patches of Lightning's `Trainer`."""

@@ -1,0 +1,130 @@
+"""The `Adapter` of Lightning's `Trainer`."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from anabranch.errors import UsageError
+from anabranch.integrations.compat import find_averaged_model
+from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
+from anabranch.integrations.frameworks.attachment import Attachment, TrainerParts
+from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.frameworks.lightning.packages import find_classes
+from anabranch.integrations.frameworks.lightning.site import LightningSite
+from anabranch.integrations.frameworks.lightning.split import LightningSplit
+from anabranch.integrations.spread.progress import LoopProgress
+
+
+class LightningAdapter(Adapter):
+    """The adapter of a `trainer` that begins to fit `module`. If it resumes, `states` has what each rank has stored."""
+
+    def __init__(self, trainer: Any, module: nn.Module, states: list[Tensor] | None) -> None:
+        self._trainer = trainer
+        self._states = states or []
+        self._split: LightningSplit | None = None
+        steps = trainer.num_training_batches / trainer.accumulate_grad_batches
+        self.parts = TrainerParts(
+            module,
+            trainer.optimizers,
+            trainer.strategy.model or module,
+            get_scaler(trainer),
+            trainer.world_size,
+            math.ceil(steps) if math.isfinite(steps) else None,
+        )
+        self.rank = trainer.global_rank
+        self.resumes = states is not None
+        self.checkpoint = trainer.ckpt_path
+
+    def make_offer(self) -> SiteOffer:
+        trainer = self._trainer
+        batch = getattr(trainer.train_dataloader, "batch_size", None)
+        examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
+        averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
+        return SiteOffer(_measure_length(trainer), examples, averages=averages)
+
+    def read_state(self, rank: int) -> bytes | None:
+        return self._states[rank].cpu().numpy().tobytes() if rank < len(self._states) else None
+
+    def check_loader(self) -> None:
+        self._split = LightningSplit(self._trainer)
+
+    def patch(self, attachment: Attachment, progress: LoopProgress | None) -> None:  # noqa: ARG002
+        trainer = self._trainer
+        module = self.parts.module
+        # Callbacks are not called for checkpoints that hold only weights.
+        attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
+        attachment.before_finishing = partial(_share_averages, attachment, trainer)
+        # Lightning calls the hooks that begin and end a phase in the same order, so a hook of our callback could not
+        # enclose those of a callback that swaps the weights.
+        validation = trainer.fit_loop.epoch_loop.val_loop
+        attachment.wrap(validation, "run", attachment.synchronized)
+        attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
+        attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
+        for callback in trainer.callbacks:
+            if isinstance(callback, find_classes("callbacks.StochasticWeightAveraging")):
+                attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
+
+    def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:  # noqa: ARG002
+        assert self._split is not None
+        self._split.take_share(attachment, feed)
+
+    def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
+        LightningSite(attachment, job, self._trainer, self._split)
+
+
+def get_scaler(trainer: Any) -> Any:
+    """Return the `GradScaler` of `trainer`, or None."""
+    return getattr(trainer.precision_plugin, "scaler", None)
+
+
+def _measure_length(trainer: Any) -> Length:
+    """Return the length that `trainer` would have alone."""
+    if not trainer.lightning_module.automatic_optimization:
+        raise UsageError(
+            "A Lightning module with manual optimization cannot join a job, because its steps cannot be skipped. Use "
+            "automatic optimization, or anabranch.spread in your own loop."
+        )
+    steps = count_steps(trainer.estimated_stepping_batches)
+    epoch_steps = count_steps(trainer.num_training_batches, trainer.accumulate_grad_batches)
+    return Length(steps, epoch_steps, steps == trainer.max_steps)
+
+
+@contextmanager
+def _saving(attachment: Attachment, trainer: Any) -> Iterator[None]:
+    _share_averages(attachment, trainer)
+    with attachment.synchronized():
+        yield
+
+
+def _share_averages(attachment: Attachment, trainer: Any) -> None:
+    """Average over all ranks each moving-average model that Lightning's weight-averaging callbacks maintain.
+
+    Each rank computes such a model from its own weights, but a checkpoint stores only one.
+    """
+    for callback in trainer.callbacks:
+        if (average := find_averaged_model(callback)) is not None:
+            attachment.average_parameters(average)
+
+
+@contextmanager
+def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    """Average the parameters of `module` over all ranks when the context exits.
+
+    The context wraps Lightning hooks that may replace the weights with a moving average, which differs between ranks.
+    """
+    yield
+    attachment.average_parameters(module)
+
+
+@contextmanager
+def _loading_average(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    if attachment.is_site and attachment.is_active:  # The remaining epoch only measures the batch-norm statistics.
+        attachment.end_training()
+    with _averaging_afterwards(attachment, module):
+        yield
+    module.load_state_dict(module.state_dict())  # so that the strategy does not take the change for an update
