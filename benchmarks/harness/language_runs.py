@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 import anabranch
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
-from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from harness.flower_site import join_flower
 from harness.torchft_site import join_torchft
 

@@ -57,7 +57,7 @@ import anabranch
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
-from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.training.run_directory import list_checkpoints
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

@@ -12,8 +12,8 @@ from anabranch.errors import UsageError
 from anabranch.integrations.spread.wrappers import BufferBroadcast
 from anabranch.models.flat import FlatParameters
 from anabranch.sites import compare_properties
-from anabranch.strategies.sync.model_meaning import describe_meaning
-from anabranch.strategies.sync.shared_settings import describe_module
+from anabranch.strategies.multisite.model_meaning import describe_meaning
+from anabranch.strategies.multisite.shared_settings import describe_module
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_device
 from anabranch.utils.nvidia import explain_missing_kernels

@@ -40,7 +40,7 @@ from anabranch.sites.protocol.watcher import JobWatcher
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.relay import link  # noqa: F401
 from anabranch.sites.transport.relay.keys import KeyFolder
-from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 FOLDER, IS_RELAYED = Path(sys.argv[1]), sys.argv[3] == "relay"
 os.setsid()  # The test ends this group, and with it every forked process.

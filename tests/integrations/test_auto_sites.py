@@ -16,7 +16,8 @@ import anabranch
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
 from anabranch.sites.log.step_clock import StepClock
 from anabranch.sites.protocol import exchange
-from anabranch.strategies.sync import carry, site_mean, tuner
+from anabranch.strategies.multisite import site_mean, tuner
+from anabranch.strategies.sync import carry
 from anabranch.strategies.sync.choice import Choice
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]

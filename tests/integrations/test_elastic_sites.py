@@ -30,9 +30,9 @@ from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
+from anabranch.strategies.multisite import opening
+from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
-from anabranch.strategies.sync import opening
-from anabranch.strategies.sync.shared_settings import list_elastic_strategies
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory
 

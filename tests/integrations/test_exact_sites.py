@@ -16,7 +16,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.sites import StepClock
 from anabranch.sites.protocol import exchange, state_transfer, transfer
-from anabranch.strategies.sync import tuner
+from anabranch.strategies.multisite import tuner
 
 schedulefree = pytest.importorskip("schedulefree")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]

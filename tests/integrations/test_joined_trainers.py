@@ -17,7 +17,7 @@ from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.models import extra_state
-from anabranch.strategies.sync import tuner
+from anabranch.strategies.multisite import tuner
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 

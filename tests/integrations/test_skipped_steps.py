@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.sites import Membership
-from anabranch.strategies.sync.job_steps import JobSteps
+from anabranch.strategies.multisite.job_steps import JobSteps
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

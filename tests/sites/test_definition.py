@@ -20,9 +20,9 @@ from anabranch.sites.transport.relay import hub
 from anabranch.sites.transport.relay.client import RelayClient
 from anabranch.sites.transport.relay.messages import Malformed, parse_message
 from anabranch.sites.transport.relay.tokens import Token
-from anabranch.strategies.sync.checksums import project_values
-from anabranch.strategies.sync.model_meaning import describe_meaning
-from anabranch.strategies.sync.shared_settings import describe_module
+from anabranch.strategies.multisite.checksums import project_values
+from anabranch.strategies.multisite.model_meaning import describe_meaning
+from anabranch.strategies.multisite.shared_settings import describe_module
 
 
 @pytest.mark.parametrize(

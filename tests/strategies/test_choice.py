@@ -6,6 +6,7 @@ import pytest
 
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Arrival
+from anabranch.strategies.multisite.tuner import Review, Sample, explain_no_gain, measure_round
 from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.strategies.sync.choice import (
     Choice,
@@ -16,7 +17,6 @@ from anabranch.strategies.sync.choice import (
     predict_speed_up,
     predict_step_seconds,
 )
-from anabranch.strategies.sync.tuner import Review, Sample, explain_no_gain, measure_round
 
 HOME = Conditions(10**6, 2, 0.35, 0.1, 2.5e6, 1000, "muon")
 USUAL = Sample(*HOME[2:5])

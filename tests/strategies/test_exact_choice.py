@@ -3,8 +3,8 @@
 import pytest
 
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
+from anabranch.strategies.multisite.tuner import Review, Sample
 from anabranch.strategies.sync.choice import Conditions, choose, choose_trial
-from anabranch.strategies.sync.tuner import Review, Sample
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
 DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}

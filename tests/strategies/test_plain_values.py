@@ -18,11 +18,11 @@ from anabranch.experiments.comparison.checksums import compute_checksum
 from anabranch.optim import DEFAULT_RULE
 from anabranch.planning.candidates import create_strategy
 from anabranch.strategies.auto import Auto
+from anabranch.strategies.multisite.shared_settings import describe_strategy, list_strategy_values
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.catalogue import CATALOGUE, find, format_strategy
 from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.strategies.sync import carry
-from anabranch.strategies.sync.shared_settings import describe_strategy, list_strategy_values
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import GROUP_OF, Config

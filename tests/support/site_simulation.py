@@ -48,8 +48,8 @@ from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
+from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.strategies.sync.job_steps import JobSteps
 
 RECOVERY_SECONDS = 150
 EVERY = 3

@@ -23,9 +23,9 @@ from anabranch.planning.workers import Share
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.sites import parse_relay_address
 from anabranch.strategies import Strategy
+from anabranch.strategies.multisite.shared_settings import describe_strategy
 from anabranch.strategies.registry.declaration import declared_flags, get_capabilities
 from anabranch.strategies.registry.parser import ParsedStrategy
-from anabranch.strategies.sync.shared_settings import describe_strategy
 from anabranch.training.config.model import RANDOM_WEIGHTS, ModelDescription
 from anabranch.training.config.resolution import SITE_CHECKPOINT_SECONDS
 from anabranch.utils.option_names import to_standard_value

@@ -17,7 +17,7 @@ With `overlap`, the gradients of later layers are sent while those of earlier la
 Otherwise, where it can, each rank averages and updates only a slice of the weights (`sharded_update.py`), which is
 bitwise identical too.
 
-Sites that meet at a relay may fail and join. They count by their examples or tokens, as `sync/exact.py` describes.
+Sites that meet at a relay may fail and join. They count by their examples or tokens, as `multisite/exact.py` describes.
 """
 
 from collections.abc import Iterator
@@ -93,7 +93,7 @@ class Allreduce:
         """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
         if task.sites and not task.sites.membership.settings.is_fixed:
-            from anabranch.strategies.sync.exact import train_exactly  # It loads the package `sites`.
+            from anabranch.strategies.multisite.exact import train_exactly  # It loads the package `sites`.
 
             yield from train_exactly(task, task.sites, comm, self.rule, self.compress)
             return

@@ -2,7 +2,7 @@
 
 Sites that split their batches take the exact steps of `allreduce` instead, for as long as their link allows it.
 
-It is not an algorithm of its own, so the catalogue does not list it. `sync/choice.py` has the rule, and `sync/tuner.py`
+It is not an algorithm of its own, so the catalogue does not list it. `multisite/choice.py` has the rule, and `multisite/tuner.py`
 the measurements.
 """
 
@@ -68,7 +68,7 @@ class Auto:
         optimizer = name_optimizer(task, self.rule)
         chooser: Chooser
         if task.sites:
-            from anabranch.strategies.sync.tuner import Tuner  # A run without sites loads none of that package.
+            from anabranch.strategies.multisite.tuner import Tuner  # A run without sites loads none of that package.
 
             chooser = Tuner(task, task.sites, weights, optimizer, options)
         else:  # A result must not depend on the clock here, since every backend gives the same.

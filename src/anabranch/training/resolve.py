@@ -34,9 +34,9 @@ from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.optim.settings import ADAMS
+from anabranch.strategies.multisite.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.strategies.one_process import OneProcess
 from anabranch.strategies.registry.declaration import rule_of
-from anabranch.strategies.sync.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.training import plans
 from anabranch.training.build import (
     build_for_shapes,

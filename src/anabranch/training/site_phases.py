@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from anabranch.strategies import Averaging, Strategy
 from anabranch.strategies.auto import Auto
+from anabranch.strategies.multisite.shared_settings import with_period
 from anabranch.strategies.runtime.stopping import BySteps
-from anabranch.strategies.sync.shared_settings import with_period
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
 

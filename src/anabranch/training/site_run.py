@@ -41,21 +41,21 @@ from anabranch.sites import (
 )
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
-from anabranch.strategies.runtime.roles import list_stored_global_weights
-from anabranch.strategies.runtime.task import get_roles, keep_last_edits
-from anabranch.strategies.runtime.task_state import MEMBERSHIP
-from anabranch.strategies.sync.checksums import project_values
-from anabranch.strategies.sync.elastic_group import ElasticGroup, TaskPlace
-from anabranch.strategies.sync.job_steps import JobSteps
-from anabranch.strategies.sync.joint_stopping import JOINT_ERRORS, make_joint
-from anabranch.strategies.sync.model_meaning import describe_meaning
-from anabranch.strategies.sync.opening import open_site
-from anabranch.strategies.sync.shared_settings import (
+from anabranch.strategies.multisite.checksums import project_values
+from anabranch.strategies.multisite.elastic_group import ElasticGroup, TaskPlace
+from anabranch.strategies.multisite.job_steps import JobSteps
+from anabranch.strategies.multisite.joint_stopping import JOINT_ERRORS, make_joint
+from anabranch.strategies.multisite.model_meaning import describe_meaning
+from anabranch.strategies.multisite.opening import open_site
+from anabranch.strategies.multisite.shared_settings import (
     describe_module,
     describe_strategy,
     needs_equal_sites,
 )
-from anabranch.strategies.sync.site_state import SiteState
+from anabranch.strategies.multisite.site_state import SiteState
+from anabranch.strategies.runtime.roles import list_stored_global_weights
+from anabranch.strategies.runtime.task import get_roles, keep_last_edits
+from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.training.callbacks.base import Callback, TokenRates
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.changes import follow_return

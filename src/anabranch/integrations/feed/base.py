@@ -11,7 +11,7 @@ from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
 class Order(Protocol):

@@ -10,7 +10,7 @@ from anabranch.integrations.feed.samplers import count_rows, find_length
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
 class OwnFeed(Feed):

@@ -20,8 +20,8 @@ from anabranch.integrations.feed.recipe import SEEDS, LossDivisor, Recipe, check
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_order import SplitOrder
 from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.strategies.sync.elastic_group import ElasticGroup
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce

@@ -53,21 +53,21 @@ from anabranch.sites import (
     make_token,
 )
 from anabranch.strategies import Strategy
-from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.declaration import AUTO, exchange_of
-from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
-from anabranch.strategies.sync.elastic_group import ElasticGroup
-from anabranch.strategies.sync.job_steps import JobSteps
-from anabranch.strategies.sync.model_meaning import describe_meaning, list_parameters
-from anabranch.strategies.sync.opening import CommonLaunch, open_site
-from anabranch.strategies.sync.shared_settings import (
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.job_steps import JobSteps
+from anabranch.strategies.multisite.model_meaning import describe_meaning, list_parameters
+from anabranch.strategies.multisite.opening import CommonLaunch, open_site
+from anabranch.strategies.multisite.shared_settings import (
     describe_module,
     describe_strategy,
     has_fixed_sites,
     list_strategy_values,
     needs_equal_sites,
 )
-from anabranch.strategies.sync.site_state import SiteState
+from anabranch.strategies.multisite.site_state import SiteState
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import AUTO, exchange_of
+from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank
 from anabranch.utils.notices import notice

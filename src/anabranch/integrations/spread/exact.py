@@ -19,8 +19,8 @@ from anabranch.optim.factories import step_needs_arguments, switches_weights
 from anabranch.optim.sharing import adopt_optimizers, share_optimizers
 from anabranch.optim.stored import join_class_names
 from anabranch.strategies import Task
-from anabranch.strategies.sync.contribution import Contribution, StepNotes
-from anabranch.strategies.sync.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.contribution import Contribution, StepNotes
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from anabranch.integrations.spread.prepared import Epochs, PreparedLoader
     from anabranch.integrations.spread.progress import LoopProgress
     from anabranch.integrations.spread.shard_group import ShardGroup
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 T = TypeVar("T")
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup
     from anabranch.sites import SiteProcesses
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
 @dataclass

@@ -53,8 +53,8 @@ from anabranch.utils.copy_on_write import get_writable_address
 from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
     from anabranch.strategies.runtime.epoch_loop import EpochLoop
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 

@@ -16,7 +16,7 @@ from anabranch.strategies.runtime.stopping import BySteps, EpochLog
 from anabranch.strategies.runtime.task_state import CheckpointState, Intervals, Tally
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
 class TaskInterface(Protocol):

@@ -1,1 +1,1 @@
-"""The parts of synchronous strategies: averaging, rounds, outer optimizers, and sites that fail and join."""
+"""The parts of synchronous strategies: averaging, rounds and outer optimizers."""

@@ -136,7 +136,7 @@ class LoadBalancer:
         if not self._share:
             take_mean(update.mul_(weight))
             return
-        from anabranch.strategies.sync.checksums import compute_norm  # It loads the package of sites.
+        from anabranch.strategies.multisite.checksums import compute_norm  # It loads the package of sites.
 
         squares = torch.tensor([weight * compute_norm(update) ** 2], dtype=torch.float64)
         self._comm.allreduce(squares, "mean")

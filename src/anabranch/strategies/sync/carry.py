@@ -43,7 +43,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.zeros import is_zero
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.site_mean import SiteMean
+    from anabranch.strategies.multisite.site_mean import SiteMean
 
 _MAX_LOG = 10_000  # entries of a site's membership log in memory, since each step may be a round
 
@@ -188,7 +188,7 @@ class _Merge:
 
     def step_exactly(self, batch: Batch) -> Step | None:
         """Take a step with the mean gradient of the sites."""
-        from anabranch.strategies.sync.exact import take_exact_step  # It loads the package `sites`.
+        from anabranch.strategies.multisite.exact import take_exact_step  # It loads the package `sites`.
 
         assert self._task.sites is not None
         choice = self._chooser.choice

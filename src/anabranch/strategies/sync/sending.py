@@ -36,8 +36,8 @@ from anabranch.types import Batch
 from anabranch.utils.fields import option
 
 if TYPE_CHECKING:
+    from anabranch.strategies.multisite.site_mean import SiteMean
     from anabranch.strategies.sync.balance import LoadBalancer
-    from anabranch.strategies.sync.site_mean import SiteMean
 
 
 class FactorMean:

@@ -18,9 +18,9 @@ from anabranch.sites import (
     parse_relay_address,
 )
 from anabranch.strategies import Strategy
+from anabranch.strategies.multisite.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.registry.declaration import Capabilities, capabilities_of
-from anabranch.strategies.sync.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum

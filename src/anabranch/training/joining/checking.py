@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from anabranch.errors import UsageError
 from anabranch.sites import EXAMPLES_HASH, LOCAL, Scalar, make_definition_error
+from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
 from anabranch.strategies.registry.declaration import AUTO
-from anabranch.strategies.sync.shared_settings import list_elastic_strategies
 from anabranch.training.config.kinds import PUBLISHED_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, group_options

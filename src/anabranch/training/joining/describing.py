@@ -22,9 +22,9 @@ from anabranch.sites import (
     hash_text,
     shorten,
 )
-from anabranch.strategies.sync.checksums import project_values
-from anabranch.strategies.sync.joint_stopping import may_stop_early
-from anabranch.strategies.sync.shared_settings import has_fixed_sites, list_strategy_values
+from anabranch.strategies.multisite.checksums import project_values
+from anabranch.strategies.multisite.joint_stopping import may_stop_early
+from anabranch.strategies.multisite.shared_settings import has_fixed_sites, list_strategy_values
 from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.examples_hash import hash_training_examples

@@ -22,14 +22,14 @@ from anabranch.comm.compression import make_codec
 from anabranch.comm.compression.codec import prepare_codec
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
+from anabranch.strategies.multisite.contribution import Contribution, StepNotes
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
-from anabranch.strategies.sync.contribution import Contribution, StepNotes
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.types import Batch, Step
 
 if TYPE_CHECKING:
-    from anabranch.strategies.sync.elastic_group import ElasticGroup
+    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
 class TaskStepper:

@@ -28,6 +28,8 @@ from anabranch.sites import (
     make_definition_error,
     parse_choice,
 )
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.exact import TaskStepper
 from anabranch.strategies.runtime.task import Task, get_roles
 from anabranch.strategies.sync.carry import Chooser
 from anabranch.strategies.sync.choice import (
@@ -44,8 +46,6 @@ from anabranch.strategies.sync.choice import (
     predict_speed_up,
     predict_work,
 )
-from anabranch.strategies.sync.elastic_group import ElasticGroup
-from anabranch.strategies.sync.exact import TaskStepper
 from anabranch.utils.formatting import format_bit_rate, format_count
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce

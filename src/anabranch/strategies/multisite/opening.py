@@ -15,7 +15,7 @@ from anabranch.sites import (
     SiteSettings,
     make_token,
 )
-from anabranch.strategies.sync.shared_settings import has_fixed_sites
+from anabranch.strategies.multisite.shared_settings import has_fixed_sites
 from anabranch.utils.notices import forget_shown_notices
 
 

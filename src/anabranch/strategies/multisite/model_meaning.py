@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.comm.base import Op
 from anabranch.sites import FROZEN_PROPERTY, Property, shorten
-from anabranch.strategies.sync.checksums import project_values
+from anabranch.strategies.multisite.checksums import project_values
 from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
 
 _MAX_FROZEN = 5000

@@ -10,10 +10,10 @@ from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Relay, Scalar, is_relay_address
+from anabranch.strategies.multisite.model_meaning import is_divided_by_rows, list_parameters
+from anabranch.strategies.multisite.site_statistics import list_statistics
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
-from anabranch.strategies.sync.model_meaning import is_divided_by_rows, list_parameters
-from anabranch.strategies.sync.site_statistics import list_statistics
 from anabranch.utils.fields import find_unset_switches
 from anabranch.utils.option_names import to_standard_name
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from anabranch.comm.base import SizedTag
 from anabranch.sites import Mean, Mesh, Proposal, Replay, SiteProcesses
-from anabranch.strategies.sync.site_statistics import start_gathering
+from anabranch.strategies.multisite.site_statistics import start_gathering
 from anabranch.types import Batch, Step
 
 _TAG = SizedTag(114)

@@ -40,21 +40,21 @@ from anabranch.sites import (
     State,
     hash_text,
 )
+from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
+from anabranch.strategies.multisite.closing import Closing
+from anabranch.strategies.multisite.contribution import Contribution, NotesExchange, StepNotes, Stepper
+from anabranch.strategies.multisite.interruption import Interruption
+from anabranch.strategies.multisite.job_steps import JobSteps
+from anabranch.strategies.multisite.joint_stopping import JointStopping, get_criterion
+from anabranch.strategies.multisite.round_work import RoundWork
+from anabranch.strategies.multisite.site_mean import SiteMean
+from anabranch.strategies.multisite.site_state import SiteState
+from anabranch.strategies.multisite.site_statistics import SiteStatistics
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
-from anabranch.strategies.sync.checksums import compute_norm, sample_weights, sum_weights
-from anabranch.strategies.sync.closing import Closing
-from anabranch.strategies.sync.contribution import Contribution, NotesExchange, StepNotes, Stepper
-from anabranch.strategies.sync.interruption import Interruption
-from anabranch.strategies.sync.job_steps import JobSteps
-from anabranch.strategies.sync.joint_stopping import JointStopping, get_criterion
 from anabranch.strategies.sync.rate_factor import RateFactor
-from anabranch.strategies.sync.round_work import RoundWork
-from anabranch.strategies.sync.site_mean import SiteMean
-from anabranch.strategies.sync.site_state import SiteState
-from anabranch.strategies.sync.site_statistics import SiteStatistics
 from anabranch.utils.portable import wait_for
 
 _MODULE = "module state."
