@@ -160,6 +160,19 @@ def test_only_the_feed_weights_a_step_and_only_attach_reaches_into_spread() -> N
 
 
 @pytest.mark.slow
+@pytest.mark.core
+def test_nothing_outside_elastic_group_assigns_its_attributes() -> None:
+    wrong = [
+        f"{name}: {ast.unparse(node)}"
+        for name, node in parse_source_outside("comm/", "sites/")
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and re.search(r"(\b|_)(sites|group)$", ast.unparse(node.value))
+    ]
+    assert not wrong
+
+
+@pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     paths = {".".join(p.relative_to(ROOT.parent).with_suffix("").parts): p for p in ROOT.rglob("*.py")}
     paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}

@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 import anabranch
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
+from anabranch.strategies.multisite import exact
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from harness.flower_site import join_flower
 from harness.torchft_site import join_torchft
@@ -161,7 +162,7 @@ class _Clock(anabranch.Callback):
 
         The pace includes the optimizer, as at one site. That runs after the round, and so shortens the next sleep.
         """
-        average = ElasticGroup.average_gradient
+        average = exact.average_gradient
 
         def sleep_and_average(sites: ElasticGroup, own: Any, *arguments: Any) -> Any:
             self._sleep(own.examples)
@@ -169,7 +170,7 @@ class _Clock(anabranch.Callback):
             self._round_ended = time.monotonic()
             return result
 
-        ElasticGroup.average_gradient = sleep_and_average
+        exact.average_gradient = sleep_and_average
 
     def _begin_step(self, *_: object) -> None:
         self._began = time.monotonic() - self._optimizer_seconds

@@ -2,8 +2,8 @@
 
 Sites that split their batches take the exact steps of `allreduce` instead, for as long as their link allows it.
 
-It is not an algorithm of its own, so the catalogue does not list it. `multisite/choice.py` has the rule, and `multisite/tuner.py`
-the measurements.
+It is not an algorithm of its own, so the catalogue does not list it. `sync/choice.py` has the rule, and
+`multisite/tuner.py` the measurements.
 """
 
 import math

@@ -72,7 +72,7 @@ class SlowMo:
 
         def synchronize() -> None:
             if task.sites:
-                task.sites.learning_rate = optimizer.learning_rate
+                task.sites.offer_learning_rate(optimizer.learning_rate)
             averager(torch.sub(x, w, out=w))
             w.copy_(self._apply_outer_step(x, u, w, (task.sites or optimizer).learning_rate))
 

@@ -42,7 +42,7 @@ from anabranch.sites import (
 from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.multisite.checksums import project_values
-from anabranch.strategies.multisite.elastic_group import ElasticGroup, TaskPlace
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.multisite.joint_stopping import JOINT_ERRORS, make_joint
 from anabranch.strategies.multisite.model_meaning import describe_meaning
@@ -52,6 +52,7 @@ from anabranch.strategies.multisite.shared_settings import (
     describe_strategy,
     needs_equal_sites,
 )
+from anabranch.strategies.multisite.site_loop import SiteLoop, TaskPlace
 from anabranch.strategies.multisite.site_state import SiteState
 from anabranch.strategies.runtime.roles import list_stored_global_weights
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
@@ -140,6 +141,18 @@ class _BackupTakeover(Callback):
         self._uploader.take_over()
 
 
+class _PhaseLoop(SiteLoop):
+    """The loop of the phase at that `place`, which calls `start` before its first step."""
+
+    def __init__(self, place: TaskPlace, start: Callable[[], None], *, has_gradients: bool) -> None:
+        self.place = place
+        self.has_gradients = has_gradients
+        self._start = start
+
+    def on_start(self) -> None:
+        self._start()
+
+
 @dataclass
 class SiteRun:
     """The training of a `run` that is one site of a job. `ranks` are the site's processes.
@@ -217,12 +230,9 @@ class SiteRun:
             membership.report_task(name)
         with ExitStack() as undo:
             self._steps.batch = task.shard.batch_size
-            sites = ElasticGroup(
-                membership, self._steps, SiteState(network, membership.processes), undo, len(task.shard)
-            )
-            sites.place = self._find_place(number)
-            sites.on_start = start
-            sites.has_gradients = not isinstance(self._model, DBN)
+            loop = _PhaseLoop(self._find_place(number), start, has_gradients=not isinstance(self._model, DBN))
+            module_state = SiteState(network, membership.processes)
+            sites = ElasticGroup(membership, self._steps, module_state, loop, undo, len(task.shard))
             journal.store_job(partial(_describe_job, sites))
             while received := sites.catch_new_state(partial(self._run_strategy, sites, task, network, base, state)):
                 base = None
@@ -230,7 +240,7 @@ class SiteRun:
                 task = make_task(state)
                 received.tensors.clear()
             keep_last_edits(task)
-            if sites.place.is_last:
+            if sites.loop.place.is_last:
                 sites.close()
             self._record_link(sites, time.monotonic() - began, *earlier)
         journal.end()
@@ -265,7 +275,7 @@ class SiteRun:
         if received:
             gc.collect()  # The earlier task and its strategy refer to each other, and hold several copies of the model.
         try:
-            for _ in iter_steps(self._phases[sites.place.number].strategy, task, comm):
+            for _ in iter_steps(self._phases[sites.loop.place.number].strategy, task, comm):
                 if received:  # The strategy has copied what it needs.
                     received.tensors.clear()
         except Rejoined as rejoined:
@@ -290,7 +300,7 @@ class SiteRun:
         if _TASK not in tensors:
             return
         place = self._find_place(int(tensors[_TASK]))
-        is_changed = place.number != sites.place.number
+        is_changed = place.number != sites.loop.place.number
         for name, tensor in place.context.items():
             values = tensors.pop(name).to(tensor.device)
             is_changed |= not torch.equal(tensor, values)

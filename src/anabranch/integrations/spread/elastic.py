@@ -29,6 +29,7 @@ from anabranch.integrations.spread.exact import describe_optimizers
 from anabranch.integrations.spread.generators import SiteGenerators
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.shard_group import ShardGroup
+from anabranch.integrations.spread.site_loop import UserSiteLoop
 from anabranch.integrations.spread.workers import is_tensor_parallel
 from anabranch.integrations.spread.wrappers import find_ddp_group
 from anabranch.models.flat import trained_parameters
@@ -95,6 +96,7 @@ class Site(NamedTuple):
     strategy: Strategy
     group: ElasticGroup | None = None
     generators: SiteGenerators | None = None
+    loop: UserSiteLoop | None = None
 
 
 @dataclass(frozen=True)
@@ -299,12 +301,10 @@ class ElasticOptions:
         steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
         state = SiteState(module, membership.processes, self.averages, self.plan.changed)
-        group = ElasticGroup(membership, steps, state, undo, self.examples or 1)
-        seed = get_script_seed()
-        group.describe_loop = lambda: group.received_loop or {"seed": seed}  # until `LoopProgress` takes over
-        group.has_common_end = self.split_batches
-        group.awaits_load = self.store is not None and membership.processes.any(self.plan.resumes)
-        return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group)
+        offers_state = self.store is not None and membership.processes.any(self.plan.resumes)
+        loop = UserSiteLoop(get_script_seed(), has_common_end=self.split_batches, offers_state=offers_state)
+        group = ElasticGroup(membership, steps, state, loop, undo, self.examples or 1)
+        return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group, loop=loop)
 
 
 def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:

@@ -143,21 +143,20 @@ class LoopStepper:
     # The state of the optimizers.
 
     def export_optimizer(self) -> Mapping[str, Tensor]:
-        received = self._sites.received_optimizer
+        received = self._sites.exact.received_optimizer
         return share_optimizers(self._optimizers, self._flat.parameters) if received is None else received
 
     def note_start(self) -> None:
         """Note that the strategy has just started, perhaps from the state of another site."""
         # The loop's `optimizer.train()` may yet move the weights by a state that does not belong to them.
-        keeps_weights = self.needs_exact and self._sites.received_optimizer is not None
+        keeps_weights = self.needs_exact and self._sites.exact.received_optimizer is not None
         self._received_weights = self._flat.weights.to("cpu", copy=True) if keeps_weights else None
 
     def adopt_received(self) -> None:
         """Give the optimizers a state that has come from another site, now that the loop has loaded any of its own."""
-        if self._sites.received_optimizer is None:
+        if (received := self._sites.exact.take_received()) is None:
             return
-        adopt_optimizers(self._optimizers, self._flat.parameters, self._sites.received_optimizer)
-        self._sites.received_optimizer = None
+        adopt_optimizers(self._optimizers, self._flat.parameters, received)
         if self._received_weights is not None:
             self._flat.is_outdated = False
             self._flat.weights.copy_(self._received_weights)

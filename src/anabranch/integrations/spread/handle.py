@@ -113,7 +113,7 @@ class Spread:
         )
         setup = replace(setup, averages=averages, has_chosen_split=split_batches is not None)
         if joined:
-            setup = replace(setup, site_name=joined.name, site_processes=joined.processes)
+            setup = replace(setup, site_name=joined.name, site_processes=joined.processes, site_loop=joined.loop)
         if split_batches:
             from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
 

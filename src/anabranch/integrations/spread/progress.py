@@ -68,10 +68,9 @@ class LoopProgress:
         self._counted_steps = 0
         setup.events.before_step = self._begin_step
         setup.events.after_step = self._end_step
-        if sites := setup.elastic_group:
+        if setup.site_loop:
             self._first_rate = self._read_rates()[0]
-            sites.describe_loop = self._describe_for_newcomer
-            sites.read_rates = self._read_rates
+            setup.site_loop.follow(self._describe_for_newcomer, self._read_rates)
 
     def set_schedules(self, schedules: Sequence[Schedule], undo: ExitStack) -> None:
         """Let the `schedules` follow the job until `undo` closes."""
@@ -161,10 +160,9 @@ class LoopProgress:
 
     def take_received(self) -> None:
         """Follow the loop of the site whose state this one has received."""
-        sites = self._setup.elastic_group
-        if not (sites and (place := sites.received_loop)):
+        loop = self._setup.site_loop
+        if not (loop and (place := loop.take_received())):
             return
-        sites.received_loop = {}
         self.seed = place["seed"]
         self._restore_place(place)
         for plateau, state in zip(self._plateaus, place.get("plateaus", ()), strict=False):

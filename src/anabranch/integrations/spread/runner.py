@@ -347,8 +347,7 @@ class Runner:
                 check_stop=lambda: self._call_within_wait(events.check_stop),
                 should_stop=lambda: events.should_stop(),
             )
-            sites.attach(task, get_roles(task), [p.shape for p in self.flat.parameters], hooks)
-            sites.stepper = self.stepper
+            sites.attach(task, get_roles(task), [p.shape for p in self.flat.parameters], hooks, stepper=self.stepper)
         if self.stepper:
             self.stepper.task = task
         self._resume = make_resumable(run)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from anabranch.integrations.spread.averages import Averages
     from anabranch.integrations.spread.early_mean import EarlyMean
     from anabranch.integrations.spread.shard_group import ShardGroup
+    from anabranch.integrations.spread.site_loop import UserSiteLoop
     from anabranch.sites import SiteProcesses
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
@@ -60,6 +61,7 @@ class Setup:
             Otherwise None.
         site_name: The name of the site, or "" if one launcher has started all workers and none may fail.
         site_processes: The processes of that site.
+        site_loop: The loop as `elastic_group` sees it.
         averages: The moving averages that the loop has named.
         split: The loop's feed, with `split_batches`.
         has_chosen_split: Whether the script has passed either value for that.
@@ -76,6 +78,7 @@ class Setup:
     elastic_group: "ElasticGroup | None" = None
     site_name: str = ""
     site_processes: "SiteProcesses | None" = None
+    site_loop: "UserSiteLoop | None" = None
     averages: "Averages | None" = None
     split: "SplitFeed | None" = None
     has_chosen_split: bool = False

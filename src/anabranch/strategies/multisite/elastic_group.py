@@ -11,7 +11,7 @@ from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +21,6 @@ from anabranch.comm.compression import Codec
 from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import DivergedError
 from anabranch.models import extra_state
-from anabranch.optim.stored import PER_WEIGHT
 from anabranch.sites import (
     CLOSING,
     ENDING,
@@ -42,11 +41,14 @@ from anabranch.sites import (
 )
 from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.strategies.multisite.closing import Closing
-from anabranch.strategies.multisite.contribution import Contribution, NotesExchange, StepNotes, Stepper
+from anabranch.strategies.multisite.contribution import Stepper
+from anabranch.strategies.multisite.exact_state import ExactState, list_per_weight
 from anabranch.strategies.multisite.interruption import Interruption
 from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.multisite.joint_stopping import JointStopping, get_criterion
+from anabranch.strategies.multisite.round_kinds import RoundKind, UpdateRound
 from anabranch.strategies.multisite.round_work import RoundWork
+from anabranch.strategies.multisite.site_loop import SiteChooser, SiteLoop
 from anabranch.strategies.multisite.site_mean import SiteMean
 from anabranch.strategies.multisite.site_state import SiteState
 from anabranch.strategies.multisite.site_statistics import SiteStatistics
@@ -59,29 +61,10 @@ from anabranch.utils.portable import wait_for
 
 _MODULE = "module state."
 _LOOP = "loop state"
-_OPTIMIZER = "shared optimizer."
 _MAX_LEFT_OUT = 3
 _MAX_TOTAL = 1e100
 _MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
 _SLACK_BYTES = 1 << 20
-
-
-class TaskPlace(NamedTuple):
-    """The place of a task in a job that has several, one after the other.
-
-    Attributes:
-        number: The number of tasks before it.
-        offset: The job's step at the task's step 0.
-        is_last: Whether the job ends with it.
-        context: The tensors that a newcomer needs beside the task's own, such as finished layers.
-        spare_bytes: The size of the weights of the other tasks, whose state the site may receive.
-    """
-
-    number: int = 0
-    offset: int = 0
-    is_last: bool = True
-    context: Mapping[str, Tensor] = {}
-    spare_bytes: int = 0
 
 
 class ElasticGroup:
@@ -91,31 +74,20 @@ class ElasticGroup:
         membership: The site's membership.
         steps: The owner of its steps.
         state: The module's state beside the trained weights, which a newcomer gets and the last round shares.
+        loop: The loop that trains its tasks.
         undo: Receives the callbacks that close connections.
         examples: This site's number of training examples, for `weight_by_examples`.
 
     Attributes:
+        exact: The state for exact steps.
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
         fixed: The communicator of all sites, if their number is fixed.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
         rate_factor: The factor on the inner learning rate, which makes up for the site's smaller part of the batch.
-        choice: The settings that `auto` has in force, as JSON, or "".
-        proposed_choice: Those that this site proposes for the rounds after its next, or None.
         statistics: The batch-norm statistics of all sites.
         interruption: What a checkpoint needs to know of a round in flight.
-        awaits_load: Whether a saved state is sure to be offered, so that the site does not enter without it.
-        has_common_end: Whether all sites are sure to know the last step of the task, if this one does.
-        place: That of the task. Set it before `attach`.
         joint: The criterion by which the sites stop the task together, if it has one.
-        on_start: Function that is called once the site is in the job before the task's first step.
         closing: The end of the job.
-        describe_loop: Function that returns what a newcomer must know of a user's loop, as plain values.
-        received_loop: Such a description from another site, until the loop has taken it.
-        read_rates: Function that returns the present and the initial learning rate of such a loop.
-        has_gradients: Whether the job is one task that descends a gradient, unlike a DBN.
-        stepper: What takes the exact steps. Set it after `attach`.
-        received_optimizer: The state of another site's optimizer, until the stepper has taken it.
-        before_export: Function that is called before the state is copied for a newcomer.
     """
 
     def __init__(
@@ -123,6 +95,7 @@ class ElasticGroup:
         membership: Membership,
         steps: JobSteps,
         state: SiteState,
+        loop: SiteLoop,
         undo: ExitStack,
         examples: int = 1,
     ) -> None:
@@ -131,17 +104,10 @@ class ElasticGroup:
         self.examples = examples
         self.learning_rate = 0.0
         self.rate_factor = 1.0
-        self.choice = ""
-        self.awaits_load = False
-        self.has_common_end = False
-        self.proposed_choice: str | None = None
-        self.place = TaskPlace()
-        self.on_start: Callable[[], None] = lambda: None
-        self.describe_loop: Callable[[], Mapping[str, Any]] = dict
-        self.received_loop: Mapping[str, Any] = {}
-        self.read_rates: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0)
-        self.has_gradients = True
-        self.received_optimizer: Mapping[str, Tensor] | None = None
+        self.loop = loop
+        self.exact = ExactState(membership, steps)
+        self._awaits_load = loop.offers_state
+        self._chooser: SiteChooser | None = None
         self.state = state
         self._module = state.module
         self._trains_in_training_mode = False
@@ -165,18 +131,17 @@ class ElasticGroup:
         shapes: Sequence[torch.Size],
         hooks: Hooks,
         base: str | Tensor | None = None,
+        stepper: Stepper | None = None,
     ) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
 
         `roles` are those that its strategy will declare for the saved tensors. `shapes` are those of the parameters in
         the flat weights, before any sharding. `hooks` save the state while the site waits.
         `base` is the trained model from which the state began: its hash, or its flat weights. Default: as before.
+        A user's loop has its own `stepper` for exact steps.
         """
         self._task = task
-        self.stepper: Stepper | None = None
-        self.before_export: Callable[[], None] = lambda: None
-        self._exact: tuple[Contribution, NotesExchange] | None = None  # of the round in flight
-        self._parameters = len(shapes)
+        self._chooser = None
         self._in_flight: Future[Any] | None = None
         self._is_ending = False
         self._first_step = task.steps
@@ -190,10 +155,11 @@ class ElasticGroup:
         self.statistics.forget()
         self._roles = roles
         self.interruption = Interruption(task, roles)
+        self._kind: RoundKind = UpdateRound(self.steps, self.interruption, self.loop.read_rates)
         self._spans = list[range]()
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if not x.is_cpu), None)
         share = task.shard.share
-        self.steps.begin_task(task.steps, self.place.offset, share, is_queued=self._gpu is not None)
+        self.steps.begin_task(task.steps, self.loop.place.offset, share, is_queued=self._gpu is not None)
         self._work = RoundWork(lambda: self.membership.background_seconds)
         self._factor = RateFactor()
         if share:
@@ -202,9 +168,10 @@ class ElasticGroup:
         layout = Layout(shapes, settings.site, settings.site_rank)
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
+        self.exact.begin_task(task, stepper, len(shapes), self._holders_of_buffers, self._spans)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
-        weight_bytes = len(layout.whole) * task.objective.weights.itemsize + self.place.spare_bytes
+        weight_bytes = len(layout.whole) * task.objective.weights.itemsize + self.loop.place.spare_bytes
         own_bytes = _MAX_STATE_SIZES * max(weight_bytes, task.objective.weights.nbytes) + self.state.max_bytes
         position = Position(*self._position.flatten().tolist())
         if isinstance(base, Tensor):
@@ -215,7 +182,7 @@ class ElasticGroup:
             2 * own_bytes + _SLACK_BYTES,
             hooks,
             base,
-            ChainMap(task.registered, dict(self.place.context)),
+            ChainMap(task.registered, dict(self.loop.place.context)),
         )
 
     @property
@@ -223,24 +190,32 @@ class ElasticGroup:
         """Whether the sites now average their gradients in every step."""
         return self.steps.is_exact
 
-    def set_exact(self, *, is_exact: bool) -> None:
-        """Let the following steps be exact or local."""
-        self.steps.is_exact = is_exact
-        self.membership.report_replays(are_slow=is_exact and not self.steps.skips_idle)
+    @property
+    def choice(self) -> str:
+        """The settings that `auto` has in force, as JSON, or ""."""
+        return self._chooser.text if self._chooser else ""
+
+    def follow_chooser(self, chooser: SiteChooser) -> None:
+        """Let the rounds of the present task carry the proposals of `chooser`."""
+        self._chooser = chooser
+
+    def offer_learning_rate(self, rate: float) -> None:
+        """Offer the `rate` for the next round, after which all sites have one `learning_rate`."""
+        self.learning_rate = rate
 
     def enter(self, *, may_load: bool = False) -> None:
         """Wait until the site is in the job. The strategy must have registered its state.
 
         With `may_load`, a saved state may still be loaded, and `confirm_entry` must be called after each step.
         """
-        if not (self.fixed or self.awaits_load):
+        if not (self.fixed or self._awaits_load):
             self._task.settle()
             self.steps.report(self._task.steps)
             due_step = self.membership.enter(self._export, may_load=may_load, is_in_round=self.interruption.must_repeat)
             self.steps.start(due_step)
             self._update_rate_factor()
             if not (self._task.steps or self.membership.is_following):
-                self.on_start()
+                self.loop.on_start()
 
     def confirm_entry(self, *, has_loaded: bool = False) -> None:
         """Complete an `enter` with `may_load`, once the site `has_loaded` its state or a step shows that it has none.
@@ -296,7 +271,7 @@ class ElasticGroup:
     def end(self) -> None:
         """Mark the remaining rounds as the task's last ones. Those of the whole job wait for no missing site."""
         self._is_ending = True
-        if not self.place.is_last:
+        if not self.loop.place.is_last:
             self.membership.end_task()
 
     def decide(self, mean: float, count: float, finish: Callable[[float], float]) -> float:
@@ -313,7 +288,7 @@ class ElasticGroup:
         if self.fixed:
             return
         fragments = self._roles.list_global_weights(self._task.registered)
-        arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.place.number)
+        arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.loop.place.number)
         sums = self._add_over_shards(*sum_weights(fragments, self._layout), is_by_position=True)
         weights = self._task.objective.weights
         self.closing.close(arrival, sums, weights, fragments, self._spans, self._holders_of_buffers)
@@ -342,20 +317,16 @@ class ElasticGroup:
         weight = self.examples if weight_by_examples else 1
         return SiteMean(self, like, span, codec, weight, is_prompt=True, residual=residual)
 
-    def average_gradient(self, own: Contribution, codec: Codec | None, residual: Tensor) -> tuple[bool, StepNotes]:
-        """Run the round of an exact step. Return whether the site's `own` gradient is now a mean, and all notes."""
-        notes = NotesExchange(own.notes, self._parameters, self._holders_of_buffers)
-        self._exact = (own, notes)
-        mean = SiteMean(
-            self, own.gradient, self._spans[0], codec, 1, is_prompt=True, residual=residual, is_gradient=True
-        )
+    @contextmanager
+    def running(self, kind: RoundKind) -> Iterator[None]:
+        """Let the round that starts and finishes within the context be of that `kind`."""
+        earlier = self._kind
+        self._kind = kind
         try:
             with self._work.counting():
-                mean(own.gradient)
+                yield
         finally:
-            self._exact = None
-        last = self.membership.last
-        return bool(last and any(last.weights.values())) and not notes.result.overflow, notes.result
+            self._kind = earlier
 
     def start_round(
         self,
@@ -371,8 +342,7 @@ class ElasticGroup:
         `stage` is called just before the round's thread starts. The other functions are those of a `Proposal`.
         """
         processes = self.membership.processes
-        # A checkpoint needs nothing of an exact step's round, since it has the state before that step.
-        steps = self._task.steps + 1 if self._exact else self.interruption.begin_round(x)
+        steps = self._kind.begin(x)
         self._finish_queued_work()
         sample, mean_square = self._sample_common()
         position, expected = self._expected_sample
@@ -385,15 +355,11 @@ class ElasticGroup:
         elif self._layout is None:
             mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        if self._exact:
-            contribution = self._exact[0]
-            work = self.steps.describe_step(self._task.steps, contribution.examples, is_counted=contribution.is_counted)
-        else:
-            work = self.steps.end_round(span, steps)
-        inner_rate, initial_rate = (0.0, 0.0) if self._exact else self.read_rates()
+        work = self._kind.describe_work(span, steps)
+        inner_rate, initial_rate = self._kind.read_rates()
         arrival = Arrival(
             self.steps.to_job_step(steps),
-            ENDING if self._is_ending and self.place.is_last else REGULAR,
+            ENDING if self._is_ending and self.loop.place.is_last else REGULAR,
             weight if math.isfinite(square) else 0,
             norm,
             model_norm,
@@ -402,7 +368,7 @@ class ElasticGroup:
             step_seconds=work.step_seconds,
             rate=self.learning_rate,
             total=total if abs(total) < _MAX_TOTAL else 0.0,
-            task=self.place.number,
+            task=self.loop.place.number,
             timed_steps=work.timed_steps,
             fixed_examples=work.fixed_examples,
             work_seconds=self._work.take(is_on_cpu=self._gpu is None),
@@ -411,9 +377,8 @@ class ElasticGroup:
             items=work.items,
             is_gradient=float(self.is_exact),
         )
-        proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, self.proposed_choice)
-        if self._exact:
-            proposal = self._exact[1].add_to(proposal)
+        choice = self._chooser.proposal if self._chooser else None
+        proposal = self._kind.add_to(Proposal(arrival, len(span), sample, exchange, bool(changes), forward, choice))
         if span.start == 0:  # once in a period
             proposal = self.statistics.add_to(proposal, self._holders_of_buffers)
         stage()
@@ -431,11 +396,7 @@ class ElasticGroup:
         self._left_out = self._left_out + 1 if self.membership.is_left_out else 0
         last = self.membership.last
         result = self.statistics.take_from(result)
-        is_skipped = False
-        if self._exact and last:
-            notes = self._exact[1]
-            result = notes.take_from(result)
-            is_skipped = notes.result.overflow or not any(each.share for each in last.arrivals.values())
+        result, is_skipped = self._kind.take_from(result, last) if last else (result, False)
         if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
         if self._left_out > _MAX_LEFT_OUT:
@@ -548,10 +509,10 @@ class ElasticGroup:
 
     def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
-        self.awaits_load = False
+        self._awaits_load = False
         is_taken = self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
         if is_taken:
-            self.received_optimizer = None
+            self.exact.take_received()
         return is_taken
 
     @property
@@ -576,11 +537,9 @@ class ElasticGroup:
         received = rejoined.tensors
         names = [name for name in received if name.startswith(_MODULE)]
         self.state.adopt({name.removeprefix(_MODULE): received.pop(name) for name in names})
-        names = [name for name in received if name.startswith(_OPTIMIZER)]
-        optimizer = {name.removeprefix(_OPTIMIZER): received.pop(name) for name in names}
-        self.received_optimizer = optimizer or None
+        self.exact.receive(received)
         if _LOOP in received:
-            self.received_loop = extra_state.decode(received.pop(_LOOP), torch.device("cpu"))
+            self.loop.receive(extra_state.decode(received.pop(_LOOP), torch.device("cpu")))
         state = self._task.state(settle=False)
         local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
         # What this site's codec has not yet sent belongs to weights that it no longer has.
@@ -595,7 +554,8 @@ class ElasticGroup:
         self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
 
     def _export(self) -> State:
-        self.before_export()
+        if self._chooser:
+            self._chooser.expect_newcomer()
         state = self._task.state()
         replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
         if self.membership.settings.is_fixed:  # There are no global weights, so the local ones are sent in any scope.
@@ -605,14 +565,13 @@ class ElasticGroup:
         for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
             if not self.membership.processes.any(bool(replicated[name].any())):
                 del replicated[name]
-        if self.is_exact and self.stepper:
-            replicated |= {_OPTIMIZER + name: x for name, x in self.stepper.export_optimizer().items()}
+        replicated |= self.exact.export()
         others = {_MODULE + name: x for name, x in self.state.export().items()}
-        if loop := self.describe_loop():
+        if loop := self.loop.describe():
             others[_LOOP] = extra_state.encode(_LOOP, loop)
         return State(
             self.steps.to_job_step(state.steps),
-            {**replicated, **others, **self.place.context},
+            {**replicated, **others, **self.loop.place.context},
             self._find_spans(replicated),
         )
 
@@ -620,8 +579,7 @@ class ElasticGroup:
         """Return the range of the flat weights for each of the `tensors` that has a value per weight."""
         if self._layout is None:
             return {}
-        per_weight = [name for name in tensors if name.startswith(_OPTIMIZER + PER_WEIGHT)]
-        spans = dict.fromkeys([*per_weight, *self._roles.list_names("local weights")], self._layout.whole)
+        spans = dict.fromkeys([*list_per_weight(tensors), *self._roles.list_names("local weights")], self._layout.whole)
         for role in ("global weights", "outer state", "pending update"):
             spans |= dict(zip(self._roles.list_names(role), self._spans, strict=False))
         for number, span in enumerate(self._spans):  # The outer optimizers follow the inner one, if the task has that.

@@ -18,11 +18,12 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import make_codec
+from anabranch.comm.compression import Codec, make_codec
 from anabranch.comm.compression.codec import prepare_codec
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.multisite.contribution import Contribution, StepNotes
+from anabranch.strategies.multisite.site_mean import SiteMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
 from anabranch.strategies.sync.rounds import Rounds
@@ -43,10 +44,9 @@ class TaskStepper:
         self._optimizer = optimizer
         self._counted = find_counted(task.objective)
         self._loss: float | None = None
-        self.suits_exact = sites.has_gradients and find_lockstep_scope(task.objective) == "replicated"
-        if sites.received_optimizer is not None:
-            optimizer.adopt_state(sites.received_optimizer)
-            sites.received_optimizer = None
+        self.suits_exact = sites.loop.has_gradients and find_lockstep_scope(task.objective) == "replicated"
+        if (received := sites.exact.take_received()) is not None:
+            optimizer.adopt_state(received)
 
     def compute(self, batch: Batch) -> Contribution:
         objective = self._task.objective
@@ -87,8 +87,8 @@ def train_exactly(task: Task, sites: "ElasticGroup", comm: Communicator, rule: R
         task.keep("unsent", residual, role="residual")
         prepare_codec(codec, residual)
     sites.add_fragment(w)
-    sites.stepper = sites.stepper or TaskStepper(task, sites, optimizer)
-    sites.set_exact(is_exact=True)
+    sites.exact.find_stepper(partial(TaskStepper, task, sites, optimizer))
+    sites.exact.switch(is_exact=True)
     rounds = Rounds(task, optimizer, 1, lambda: None, step_exactly=partial(take_exact_step, sites, compress, residual))
     for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
@@ -96,10 +96,23 @@ def train_exactly(task: Task, sites: "ElasticGroup", comm: Communicator, rule: R
 
 def take_exact_step(sites: "ElasticGroup", compress: str, residual: Tensor, batch: Batch) -> Step | None:
     """Take the step on `batch` together with the other `sites`. The codec `compress` has that `residual` [P]."""
-    stepper = sites.stepper
+    stepper = sites.exact.stepper
     assert stepper is not None
     contribution = stepper.compute(batch)
-    has_mean, notes = sites.average_gradient(contribution, make_codec(compress), residual)  # 1 and 2
+    has_mean, notes = average_gradient(sites, contribution, make_codec(compress), residual)  # 1 and 2
     step = stepper.apply(batch, contribution.gradient if has_mean else None, notes)  # 3
     sites.follow_commit()
     return step
+
+
+def average_gradient(
+    sites: "ElasticGroup", own: Contribution, codec: Codec | None, residual: Tensor
+) -> tuple[bool, StepNotes]:
+    """Run the round of an exact step. Return whether the site's `own` gradient is now a mean, and all notes."""
+    kind = sites.exact.make_round(own)
+    span = sites.exact.span
+    mean = SiteMean(sites, own.gradient, span, codec, 1, is_prompt=True, residual=residual, is_gradient=True)
+    with sites.running(kind):
+        mean(own.gradient)
+    last = sites.membership.last
+    return bool(last and any(last.weights.values())) and not kind.notes.overflow, kind.notes

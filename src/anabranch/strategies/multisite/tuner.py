@@ -186,7 +186,7 @@ class Review:
 
 
 class Tuner(Chooser):
-    """The chooser of a site, which follows its measured steps and link.
+    """The chooser of a site, which follows its measured steps and link. It is the site's `SiteChooser`.
 
     Args:
         task: The task that the site trains.
@@ -204,9 +204,9 @@ class Tuner(Chooser):
         self._given = given
         self._stored = torch.zeros(1, 1, _TEXT_BYTES, dtype=torch.uint8, device="cpu")
         task.keep("choice", self._stored, scope="replicated")
-        sites.choice = self._stored.numpy().tobytes().rstrip(b"\0").decode()
-        sites.proposed_choice = sites.choice or None
-        super().__init__(self._parse(sites.choice) if sites.choice else choose_probe(weights, given))
+        self.text = self._stored.numpy().tobytes().rstrip(b"\0").decode()
+        self.proposal = self.text or None
+        super().__init__(self._parse(self.text) if self.text else choose_probe(weights, given))
         unmeasured = Conditions(weights, 0, 0.0, 0.0, 0.0, optimizer=optimizer)
         self._review = Review(unmeasured._replace(is_on_cpu=task.objective.weights.is_cpu), given)
         self._members = set[str]()
@@ -215,22 +215,22 @@ class Tuner(Chooser):
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
         self._has_warned = False
         self._reason = _SLOW_LINK
+        sites.follow_chooser(self)
 
     def begin(self, optimizer: FlatOptimizer) -> None:
         """Let a new job take exact steps if it can. They are plain training for as long as the site is alone."""
         sites = self._sites
         task = self._task
-        sites.stepper = sites.stepper or TaskStepper(task, sites, optimizer)
+        stepper = sites.exact.find_stepper(lambda: TaskStepper(task, sites, optimizer))
         conditions = self._review.conditions._replace(
             is_split=bool(task.shard.share),
-            may_be_exact=sites.stepper.suits_exact,
-            must_be_exact=sites.stepper.needs_exact,
+            may_be_exact=stepper.suits_exact,
+            must_be_exact=stepper.needs_exact,
         )
         self._review.conditions = conditions
         if not (task.steps or task.restored_tensors("choice")) and (choices := list_exact(conditions, self._given)):
             self._adopt(_to_text(choices[0]))
-        sites.set_exact(is_exact=self.choice.is_exact)
-        sites.before_export = self._expect_newcomer
+        sites.exact.switch(is_exact=self.choice.is_exact)
 
     def end_round(self) -> None:
         """Measure, and follow the choice of the round that has just been committed."""
@@ -239,14 +239,14 @@ class Tuner(Chooser):
             return
         proposal = self._review_round(commit)
         self._previous = self.choice
-        if commit.choice and commit.choice != sites.choice:
+        if commit.choice and commit.choice != self.text:
             self._adopt(commit.choice)
         if self._previous.is_exact and not self.choice.is_exact:
             proposal = None
             if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
                 announce(f"After step {commit.step:,}, the sites change from exact to local steps, {self._reason}.")
-        sites.proposed_choice = _to_text(proposal) if proposal else sites.choice or None
-        is_settled = sites.choice and self._review.has_chosen and proposal in (None, self.choice)
+        self.proposal = _to_text(proposal) if proposal else self.text or None
+        is_settled = self.text and self._review.has_chosen and proposal in (None, self.choice)
         if is_settled and sites.membership.processes.rank == 0:
             self._report(commit)
 
@@ -255,25 +255,25 @@ class Tuner(Chooser):
         sites = self._sites
         was_exact = self.choice.is_exact
         self.choice = self._parse(text) if text else choose_probe(self._review.conditions.weights, self._given)
-        sites.choice = text
-        sites.proposed_choice = text or None
-        sites.set_exact(is_exact=self.choice.is_exact)
+        self.text = text
+        self.proposal = text or None
+        sites.exact.switch(is_exact=self.choice.is_exact)
         self._stored.copy_(torch.tensor(list(text.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
         for name in get_roles(self._task).list_names("residual") if was_exact else ():
             self._task.registered[name].zero_()  # A part of a gradient must not be added to the weights.
 
-    def _expect_newcomer(self) -> None:
+    def expect_newcomer(self) -> None:
         """If the site takes exact steps alone, choose those with which the next site can measure the link, if any."""
         sites = self._sites
         membership = sites.membership
         job = membership.job
-        text = sites.choice
+        text = self.text
         if self.choice.is_exact and job and len(job.members) == 1 and membership.position.sites <= 1:
             round_trip = job.round_trip + max((each["round_trip"] for each in job.candidates.values()), default=0)
             conditions = self._review.conditions._replace(steps=self._task.total_steps, is_split=bool(job.splits))
             guess = guess_link(conditions, round_trip)
             text = _to_text(trial) if (trial := choose_trial(guess, self._given)) else ""
-        if (text := membership.processes.broadcast_text(text)) != sites.choice:
+        if (text := membership.processes.broadcast_text(text)) != self.text:
             self._adopt(text)
 
     def _review_round(self, commit: Commit) -> Choice | None:

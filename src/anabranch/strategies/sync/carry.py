@@ -217,7 +217,7 @@ class _Merge:
     def _is_next_round_last(self) -> bool:
         """Return whether all sites of `auto` are about to send all weights, which a fragment would only delay."""
         task = self._task
-        may_omit = task.sites and task.sites.has_common_end and not self._chooser.is_fixed
+        may_omit = task.sites and task.sites.loop.has_common_end and not self._chooser.is_fixed
         return bool(may_omit and task.steps == task.total_steps)
 
     def _send(self, turn: _Turn) -> None:

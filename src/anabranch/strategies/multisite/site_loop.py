@@ -1,0 +1,69 @@
+"""What an `ElasticGroup` asks of the code around it: of the loop that trains, and of the chooser of `auto`."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor
+
+
+class TaskPlace(NamedTuple):
+    """The place of a task in a job that has several, one after the other.
+
+    Attributes:
+        number: The number of tasks before it.
+        offset: The job's step at the task's step 0.
+        is_last: Whether the job ends with it.
+        context: The tensors that a newcomer needs beside the task's own, such as finished layers.
+        spare_bytes: The size of the weights of the other tasks, whose state the site may receive.
+    """
+
+    number: int = 0
+    offset: int = 0
+    is_last: bool = True
+    context: Mapping[str, Tensor] = {}
+    spare_bytes: int = 0
+
+
+class SiteLoop:
+    """The loop that trains a site's task. `train` and `spread` each override what applies to them.
+
+    Attributes:
+        place: That of the task.
+        has_gradients: Whether the job is one task that descends a gradient, unlike a DBN.
+        has_common_end: Whether all sites are sure to know the last step of the task, if this one does.
+        offers_state: Whether it is sure to offer a saved state, so that the site does not enter without that.
+    """
+
+    place = TaskPlace()
+    has_gradients = True
+    has_common_end = False
+    offers_state = False
+
+    def on_start(self) -> None:
+        """Prepare the task's first step, now that the site is in the job."""
+
+    def describe(self) -> Mapping[str, Any]:
+        """Return what a newcomer must know of the loop, as plain values."""
+        return {}
+
+    def receive(self, description: Mapping[str, Any]) -> None:
+        """Take such a `description` from the site whose state this one has received."""
+
+    def read_rates(self) -> tuple[float, float]:
+        """Return the present and the initial learning rate, or zeros if the sites need not compare them."""
+        return 0.0, 0.0
+
+
+class SiteChooser(Protocol):
+    """The source of the settings that `auto` chooses.
+
+    Attributes:
+        text: The settings in force, as JSON, or "".
+        proposal: Those that this site proposes for the rounds after its next, or None.
+    """
+
+    text: str
+    proposal: str | None
+
+    def expect_newcomer(self) -> None:
+        """Change the settings if a further site needs others. The state is about to be copied for one."""
