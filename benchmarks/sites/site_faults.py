@@ -284,9 +284,9 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
         phase.fill_(RECEIVING)
         return receive(*arguments)
 
-    def write_and_attach(self: ElasticGroup, task: Any, *arguments: Any) -> None:
+    def write_and_attach(self: ElasticGroup, task: Any, *arguments: Any, **keywords: Any) -> None:
         write({"kind": "start", "step": task.steps, "time": time.time()})
-        attach(self, task, *arguments)
+        attach(self, task, *arguments, **keywords)
         groups.append(self)
 
     Membership._log, transfer.StateReceiver._receive_state = log_and_write, show_and_receive
