@@ -29,6 +29,7 @@ from hypothesis import Phase, find, settings, strategies
 from time_limits import scale_timeout
 
 if TYPE_CHECKING:
+    from rank_pair import RankPair
     from running import Ran
     from tiny_paper import CompletedRuns
 
@@ -101,6 +102,17 @@ def warm_transformers() -> None:
     from warm_python import preload_transformers
 
     preload_transformers()
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[RankPair]":
+    """Two processes in a Gloo group, which run the functions of a test module."""
+    from rank_pair import RankPair
+    from warm_python import python
+
+    pair = RankPair(python(), tmp_path_factory.mktemp("ranks"))
+    yield pair
+    pair.close()
 
 
 @pytest.fixture(scope="session")

@@ -17,6 +17,7 @@ from time_limits import scale_timeout
 
 TIMEOUT_SECONDS = 60  # a call takes well under a second, but the first may compile kernels on a busy machine
 GRACE_SECONDS = 1  # for the other rank to report, after one has failed
+FOLDERS = [str(Path(__file__).parents[1] / name) for name in ("differential", "integrations")]  # of the functions
 
 
 class RankError(Exception):
@@ -49,11 +50,12 @@ class RankPair:
     def _start(self) -> None:
         self._starts += 1
         store = self._folder / f"store-{self._starts}"
+        path = os.pathsep.join([*FOLDERS, os.environ["PYTHONPATH"]])
         for rank in range(self._size):
             ours, theirs = Pipe()
             with theirs:  # passed as standard input, because the warm Python forwards only the standard streams
                 command = [self._python, __file__, str(rank), str(self._size), str(store)]
-                environment = os.environ | {"OMP_NUM_THREADS": "1"}
+                environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path}
                 self._processes.append(subprocess.Popen(command, stdin=theirs.fileno(), env=environment))
             self._connections.append(ours)
 
