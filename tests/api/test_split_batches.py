@@ -7,6 +7,7 @@ from concurrent.futures import FIRST_EXCEPTION, wait
 from itertools import pairwise
 
 import pytest
+import site_clock
 import torch
 from site_threads import Crash, RelayCoordinator, flatten, start, wait_until
 from time_limits import scale_timeout
@@ -17,7 +18,7 @@ from anabranch.cli.status import format_status
 from anabranch.errors import UsageError
 from anabranch.experiments.report.render import write_multi_run_report
 from anabranch.optim import Rule
-from anabranch.sites import Lobby, StepClock, describe_balance
+from anabranch.sites import Lobby, describe_balance
 from anabranch.sites.monitoring.gain_meter import GainMeter
 from anabranch.training import site_run
 from anabranch.training.run_directory import RunDirectory
@@ -45,6 +46,7 @@ class Model(nn.Linear):
     def forward(self, x):
         if self.training and getattr(LOCAL, "is_training", False):
             LOCAL.site.microbatches.append((x[:, 0] * 256).round().int().tolist())
+            site_clock.spend(LOCAL.site.slowness(max(LOCAL.site.examples, default=0)) * len(x))
         return super().forward(x)
 
 
@@ -76,11 +78,7 @@ class Site(anabranch.Callback):
 
 @pytest.fixture
 def relay(tmp_path, monkeypatch):
-    def take_seconds(_):
-        site = LOCAL.site
-        return site.slowness(max(site.examples, default=0)) * sum(map(len, site.microbatches))
-
-    monkeypatch.setattr(StepClock, "_take_seconds", take_seconds)
+    site_clock.install(monkeypatch)
     coordinator = RelayCoordinator(tmp_path)
     yield coordinator
     coordinator.stop()
@@ -431,7 +429,7 @@ class Tagger(nn.Embedding):
         super().__init__(20, 4, _weight=NOISE[:20].clone())
 
     def forward(self, tokens):
-        LOCAL.site.microbatches[:] = [tokens]
+        site_clock.spend(LOCAL.site.slowness(0) * len(tokens))
         return super().forward(tokens).transpose(1, 2)
 
 

@@ -1,11 +1,11 @@
 """Loops whose sites average their gradients in every step. Each site is a thread, and they meet at a relay."""
 
-import threading
 import time
 from concurrent.futures import FIRST_EXCEPTION, wait
 from functools import partial
 
 import pytest
+import site_clock
 import torch
 from site_threads import Crash, RelayCoordinator, flatten, start, wait_until
 from time_limits import scale_timeout
@@ -14,9 +14,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.sites import StepClock
 from anabranch.sites.protocol import exchange, state_transfer, transfer
-from anabranch.strategies.multisite import tuner
 
 schedulefree = pytest.importorskip("schedulefree")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -24,7 +22,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning"
 # The last batch of an epoch has two sequences, which is fewer than three sites. Some sequences have no label.
 ROWS = [torch.tensor([1 + (number * 7 + place) % 19 for place in range(1 + number % 6)]) for number in range(50)]
 ADAMW = partial(torch.optim.AdamW, lr=0.02, weight_decay=0.1)
-LOCAL = threading.local()
 
 
 class Model(nn.Module):
@@ -54,9 +51,10 @@ class Loop:
         self.optimizer = make_optimizer(self.model.parameters())
         self.scheduler = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1, 0.1, 40)
         self.scaler = torch.amp.GradScaler("cpu", scale or 1, enabled=bool(scale))
-        self.batches, self.examples, self.clip = {}, 0, clip
+        self.batches, self.clip = {}, clip
 
     def step(self, tokens, replica=None):
+        site_clock.spend(10 * self.slowness * len(tokens))
         getattr(self.optimizer, "train", int)()
         self.optimizer.zero_grad()
         self.scaler.scale(self.model(tokens) * ((replica and self.before_step(replica)) or 1)).backward()
@@ -69,11 +67,10 @@ class Loop:
         self.scheduler.step()
 
     def run(self, relay, name, strategy="allreduce", batch=12, rows=ROWS, **options):
-        LOCAL.loop = self
         options = {"steps": 20, "split_batches": True, "scheduler": self.scheduler} | relay.invite(name) | options
         with anabranch.spread(self.model, self.optimizer, strategy, join=relay.address, **options) as self.replica:
             for tokens in self.replica.batches(DataLoader(rows, batch, collate_fn=pad)):
-                self.batches[self.replica.steps], self.examples = tokens, len(tokens)
+                self.batches[self.replica.steps] = tokens
                 self.step(tokens, self.replica)
         return self
 
@@ -93,7 +90,7 @@ class Loop:
 
 @pytest.fixture
 def relay(tmp_path, monkeypatch):
-    monkeypatch.setattr(StepClock, "_take_seconds", lambda _: 10 * LOCAL.loop.slowness * LOCAL.loop.examples)
+    site_clock.install(monkeypatch)
     coordinator = RelayCoordinator(tmp_path)
     yield coordinator
     coordinator.stop()
@@ -257,11 +254,7 @@ def test_site_that_waits_within_a_step_saves_the_state_before_it(relay, tmp_path
 
 
 def test_auto_changes_to_local_steps_in_one_round_when_the_link_becomes_slow(relay, monkeypatch, capsys):
-    def measure(arrivals, *_, **__):
-        return tuner.Sample(1.0, 0.9 if arrivals[0].step > 10 else 0.001, 1e8)
-
-    monkeypatch.setattr(tuner, "measure_round", measure)
-    monkeypatch.setattr(tuner.Review, "add_work", lambda *_: None)
+    site_clock.install(monkeypatch, lambda step: 54 if step > 10 else 0.001)  # A step takes 60 s.
     loops = [Loop(), Loop()]
     finish(start_all(relay, loops, "auto", steps=30), shares_optimizer=False)
     [step] = {next(x["step"] for x in loop.rounds if x.get("choice", {}).get("every")) for loop in loops}
@@ -272,7 +265,6 @@ def test_auto_changes_to_local_steps_in_one_round_when_the_link_becomes_slow(rel
 @pytest.mark.parametrize("has_two_passes", [False, True])
 def test_several_optimizers_share_the_round_of_one_backward_pass(relay, has_two_passes):
     def train(model, rows, name=None):
-        LOCAL.loop = Loop()
         optimizers = [ADAMW(model.embedding.parameters()), ADAMW([*model.head.parameters(), *model.rare.parameters()])]
         options = name and {
             "join": relay.address,

@@ -5,6 +5,7 @@ import time
 from itertools import accumulate, pairwise
 
 import pytest
+import site_clock
 import torch
 import torch.distributed as dist
 from own_scripts import Model, make_rows
@@ -187,10 +188,11 @@ def assert_same_job(sites, alone):
 
 
 @pytest.mark.core
-def test_slow_site_of_three_gets_the_smallest_share(capsys):
+def test_slow_site_of_three_gets_the_smallest_share(capsys, monkeypatch):
     def make_site(seconds):
-        return {"hook": lambda _, rows: time.sleep(seconds * len(rows))}
+        return {"hook": lambda _, rows: site_clock.spend(seconds * len(rows))}
 
+    site_clock.install(monkeypatch)
     sites = train_together(make_site(0.02), make_site(0.02), make_site(0.1))
     assert_same_job(sites, train())
     assert sites[2].batch_share == 1 / 8

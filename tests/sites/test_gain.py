@@ -40,10 +40,9 @@ def test_batches_are_counted_if_one_size_is_unknown():
 
 
 @pytest.mark.parametrize("every", [1, 4, 50])
-def test_steps_on_a_gpu_are_timed_with_their_queued_work(every, monkeypatch):
-    host = SimpleNamespace(now=0.0, waited=0.0, monotonic=lambda: host.now)
-    monkeypatch.setattr(step_clock, "time", host)
-    clock = step_clock.StepClock(0, lambda: host.waited, is_queued=True)
+def test_steps_on_a_gpu_are_timed_with_their_queued_work(every):
+    host = SimpleNamespace(now=0.0, waited=0.0)
+    clock = step_clock.StepClock(0, lambda: host.now - host.waited, is_queued=True)
     host.now += 30  # The first step compiles.
     gpu_ends = 0.0
     for step in range(1, 4 * every + 1):
@@ -58,10 +57,9 @@ def test_steps_on_a_gpu_are_timed_with_their_queued_work(every, monkeypatch):
     assert seconds == pytest.approx(0.8, rel=0.02)
 
 
-def test_clock_finds_the_fixed_part_from_two_sizes_and_follows_a_slowdown(monkeypatch):
-    host = SimpleNamespace(now=0.0, monotonic=lambda: host.now)
-    monkeypatch.setattr(step_clock, "time", host)
-    clock = step_clock.StepClock(0, lambda: 0.0)
+def test_clock_finds_the_fixed_part_from_two_sizes_and_follows_a_slowdown():
+    host = SimpleNamespace(now=0.0)
+    clock = step_clock.StepClock(0, lambda: host.now)
 
     def train(steps, examples, slowness=1):
         for _ in range(steps):

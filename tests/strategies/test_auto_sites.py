@@ -5,16 +5,15 @@ import json
 import threading
 import time
 import warnings
-from collections import Counter
 
 import pytest
+import site_clock
 import torch
 from site_threads import Coordinator, RelayCoordinator, flatten, make_model, start, take_step, train, wait_until
 from time_limits import scale_timeout
 
 import anabranch
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
-from anabranch.sites.log.step_clock import StepClock
 from anabranch.sites.protocol import exchange
 from anabranch.strategies.multisite import site_mean, tuner
 from anabranch.strategies.sync import carry
@@ -165,18 +164,14 @@ def test_loop_with_a_length_ends_with_the_shares_and_the_gain(coordinator, capsy
     assert printed.count("per second as the fastest one computes") == 2
 
 
-@pytest.mark.parametrize(("slow_rounds", "notices"), [(range(18, 22), 0), (range(30), 2)], ids=["brief", "lasting"])
-def test_only_a_lasting_slowdown_gets_the_warning(coordinator, monkeypatch, recwarn, slow_rounds, notices):
-    rounds = Counter()
+@pytest.mark.parametrize(("slow_steps", "notices"), [(range(18, 22), 0), (range(30), 2)], ids=["brief", "lasting"])
+def test_only_a_lasting_slowdown_gets_the_warning(coordinator, monkeypatch, recwarn, slow_steps, notices):
+    def spend(replica):
+        site_clock.spend(500 if replica.rank == 0 and replica.steps in slow_steps else 100)
 
-    def report_times(clock, *_):
-        rounds[id(clock)] += 1
-        is_slow = id(clock) == min(rounds) and rounds[id(clock)] in slow_rounds
-        return 1.0, 500.0 if is_slow else 100.0
-
-    monkeypatch.setattr(StepClock, "end_round", report_times)
+    site_clock.install(monkeypatch)
     warnings.simplefilter("always")
-    train_two(coordinator, "auto", every=1, steps=26)
+    train_two(coordinator, "auto", every=1, steps=26, before_step=spend)
     given = [each for each in recwarn if "alone would probably finish sooner" in str(each.message)]
     assert [each.filename for each in given] == ["<anabranch>"] * notices
 

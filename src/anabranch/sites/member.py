@@ -230,6 +230,10 @@ class Membership:
         """The bytes that this process has sent in its rounds, and the seconds that this took."""
         return self.protocol.links.meter.read()
 
+    def read_work_time(self) -> float:
+        """Return the seconds on a clock that stands still while this process waits for other sites."""
+        return self._system.now() - self.waited
+
     @property
     def background_seconds(self) -> float:
         """The processor time that this process's rounds have taken outside the training thread."""

@@ -1,7 +1,6 @@
 """The clock with which a site times its steps, for its arrivals."""
 
 import statistics
-import time
 from collections import deque
 from collections.abc import Callable
 
@@ -23,7 +22,7 @@ class StepClock:
 
     Args:
         steps: The site's steps so far.
-        read_waits: Function that returns the seconds for which the site has waited for others so far.
+        read_time: Function that returns the seconds on a clock that stands still while the site waits for others.
         is_queued: Whether the host only queues a step's work, as for a GPU. Most steps then seem short, and one that
             waits for the device seems long. So each counts with the mean time of its round, whose start must wait for
             the device.
@@ -33,8 +32,8 @@ class StepClock:
         items: The terms of the losses of all steps, such as tokens, if the owner counts them.
     """
 
-    def __init__(self, steps: int, read_waits: Callable[[], float], *, is_queued: bool = False) -> None:
-        self._read_waits = read_waits
+    def __init__(self, steps: int, read_time: Callable[[], float], *, is_queued: bool = False) -> None:
+        self._read_time = read_time
         self._is_queued = is_queued
         self.fixed_examples = 0.0
         self.items = 0.0
@@ -51,7 +50,7 @@ class StepClock:
 
     def restart(self) -> None:
         """Let the next step begin now."""
-        self._since = time.monotonic() - self._read_waits()
+        self._since = self._read_time()
 
     def _take_seconds(self) -> float:
         """Return the time since the last restart, without the waits, and restart."""

@@ -93,7 +93,7 @@ class JobSteps:
         self._step_items: float | None = None
         self._due_step = 0
         self._polled_step = steps
-        self._clock = StepClock(steps, lambda: membership.waited, is_queued=is_queued)
+        self._clock = StepClock(steps, membership.read_work_time, is_queued=is_queued)
 
     def to_job_step(self, steps: int) -> int:
         """Return the step of the job at which the task has taken `steps` steps."""
