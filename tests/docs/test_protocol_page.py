@@ -12,6 +12,7 @@ TEXT = (Path(__file__).parents[2] / "docs/reference/protocol.md").read_text(enco
 SOURCES = (
     "sites/**/*.py",
     "integrations/**/*.py",
+    "strategies/multisite/*.py",
     "strategies/sync/*.py",
     "strategies/base.py",
     "training/site_run.py",
