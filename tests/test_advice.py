@@ -32,7 +32,7 @@ MODULES = {
     "simulate": ("simulation/runner", "simulation/sweep", "simulation/stage", "simulation/timing", "cli/simulate"),
     "compare": ("experiments/comparison/", "cli/compare"),
     "plan": ("planning/", "cli/plan"),
-    "spread": ("integrations/", "sites/", "strategies/sync/elastic_group", "strategies/sync/shared_settings"),
+    "spread": ("integrations/", "sites/", "strategies/multisite/elastic_group", "strategies/multisite/shared_settings"),
     "load": ("data/",),
     "predict": ("cli/predict",),
     "evaluate": ("cli/evaluate",),

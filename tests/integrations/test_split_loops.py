@@ -409,7 +409,7 @@ def test_lone_lightning_trainer_keeps_its_batches_and_validations(kind, settings
 def test_lone_trainer_has_the_bits_and_the_counts_that_it_has_without_the_callback(is_stream, batch, tmp_path, recwarn):
     import transformers
 
-    from anabranch.integrations.trainer_split import STEPS_AT_END_OF_STREAM
+    from anabranch.integrations.frameworks.transformers.split import STEPS_AT_END_OF_STREAM
     from anabranch.integrations.transformers import SpreadCallback
 
     class Rows(IterableDataset):
