@@ -24,5 +24,5 @@ with (
             scheduler.step(2.0 * site)
         if step % 3 == 0:
             assert group.mean(site) == 0.5
-is_told = any("Only some sites have stepped" in str(each.message) for each in caught)
-print(json.dumps([scheduler.last_epoch, scheduler.best, is_told]))
+has_notice = any("Only some sites have stepped" in str(each.message) for each in caught)
+print(json.dumps([scheduler.last_epoch, scheduler.best, has_notice]))

@@ -278,7 +278,7 @@ def test_batches_that_cannot_be_divided_are_refused_before_training(options, mes
 
 
 @pytest.mark.parametrize("escape", ["from the start", "after a look", "no escape"])
-def test_loop_that_leaves_its_prepared_loader_is_refused_or_told(escape, recwarn):
+def test_loop_that_leaves_its_prepared_loader_gets_an_error_or_a_notice(escape, recwarn):
     def run(name):
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters())

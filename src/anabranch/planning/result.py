@@ -78,7 +78,7 @@ class Plan(PlanFigures):
 
     @property
     def site_speedup_at_equal_loss(self) -> float | None:
-        """How many times as fast as the largest site alone the recommended strategy reaches the same loss.
+        """The speed-up of the recommended strategy over the largest site alone, until both have the same loss.
 
         With split batches, it is `alone_seconds` over the row's `equal_loss_seconds`. With added ones it is
         `site_speedup`. None if there is one site, or if that loss is unknown or is never reached.

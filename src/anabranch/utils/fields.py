@@ -152,7 +152,7 @@ def automatic_switch(help: str, *, default: bool, default_text: str) -> Any:
     """Declare a switch that Anabranch sets by itself, unless the user passes True or False.
 
     While it is unset, its value is the integer that equals `default`. A third state must be in the value itself to
-    survive `dataclasses.replace`, and a class of ours there would keep other programs from loading saved options.
+    survive `dataclasses.replace`, and a subclass there would keep other programs from loading saved options.
     """
     declaration = Option(help, default_text=default_text, is_automatic=True)
     return field(default=int(default), metadata={_KEY: declaration})

@@ -1,4 +1,4 @@
-"""Where a batch is cut into the microbatches of one process, and where each gets its weight. All functions are pure.
+"""The cut of a batch into the microbatches of one process, and the weight of each. All functions are pure.
 
 Let a batch have N examples, and the gradient G = (1/N) Σ g_i. A site has n of them, in M microbatches over all its
 processes. Microbatch m has n_m examples, and the loop computes their mean gradient G_m. Its weight is

@@ -1,4 +1,4 @@
-"""What `attach` needs of a framework: a description of its trainer, and the patches of that."""
+"""The interface between `attach` and a framework: a description of its trainer, and the patches of that."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class SiteOffer(NamedTuple):
-    """What a trainer brings to a job.
+    """The description of a trainer that joins a job.
 
     Attributes:
         length: The length that it would have alone.

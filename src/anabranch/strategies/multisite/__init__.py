@@ -1,4 +1,4 @@
-"""What a strategy needs to train across sites that fail and join. A run without sites loads none of it.
+"""The parts of strategies that serve only sites, which may fail and join.
 
 `elastic_group.py` connects a task to the protocol of the package `sites`, and `site_loop.py` says what it asks of the
 loop around that task. `site_mean.py` averages the updates of a round, and `exact.py` takes exact steps.

@@ -12,7 +12,7 @@ from anabranch.strategies.multisite.job_steps import JobSteps, Work
 
 
 class RoundKind(Protocol):
-    """What differs between the kinds. A round calls the methods in the order in which they stand."""
+    """The behavior that differs between the kinds. A round calls the methods in the order in which they stand."""
 
     def begin(self, x: Tensor) -> int:
         """Begin the round of the update `x`, and return the task's steps at its end."""

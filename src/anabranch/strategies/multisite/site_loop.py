@@ -1,4 +1,4 @@
-"""What an `ElasticGroup` asks of the code around it: of the loop that trains, and of the chooser of `auto`."""
+"""The interfaces that an `ElasticGroup` calls: that of the loop which trains, and that of the chooser of `auto`."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
