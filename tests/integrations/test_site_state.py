@@ -266,20 +266,18 @@ def test_only_a_later_site_with_equal_generators_gets_others(later_seed, capsys)
 
 
 @pytest.mark.parametrize(
-    ("script", "is_kept"), [("holds the state", True), ("resumes", True), ("resumes only the optimizer", False)]
+    ("script", "is_kept"), [("only draws more", False), ("resumes", True), ("resumes only the optimizer", False)]
 )
 def test_random_state_that_the_script_has_restored_is_kept(script, is_kept, capsys):
     def join(name):
         model = make_model()
         optimizer = torch.optim.Adam(model.parameters())
         take_step(model, optimizer, 0, 0)
-        if script != "holds the state":
+        if script != "only draws more":
             optimizer.load_state_dict(optimizer.state_dict())
         generator = torch.Generator().manual_seed(0)
-        torch.rand(7 if (script, name) == ("resumes", "b") else 0, generator=generator)
-        torch.set_rng_state(state := generator.get_state())
-        if script != "holds the state":
-            del state
+        torch.rand(7 if name == "b" and script != "resumes only the optimizer" else 0, generator=generator)
+        torch.set_rng_state(generator.get_state())
         replica = anabranch.spread(model, optimizer, "averaging", every=1, join=coordinator.address, site=name)
         return replica, model, optimizer, torch.equal(torch.rand(3), torch.rand(3, generator=generator))
 

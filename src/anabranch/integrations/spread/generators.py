@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from anabranch.integrations.spread.wrappers import find_instances, has_loaded_state
+from anabranch.integrations.spread.wrappers import has_loaded_state
 from anabranch.seeding import derive_seed, replace_script_seed
 from anabranch.sites import Membership, hash_text
 from anabranch.utils.formatting import format_name_list
@@ -32,14 +32,13 @@ class SiteGenerators:
             _PYTHON: zlib.crc32(repr(random.getstate()).encode()),
         }
         self._published = [hash_text(f"{name} {value}") for name, value in self._hashes.items()]
-        self._torch_state = torch.get_rng_state().numpy().tobytes()
-        self._published.append(hash_text(f"{_TORCH} state {zlib.crc32(self._torch_state)}"))
+        self._published.append(hash_text(f"{_TORCH} state {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"))
         membership.report_generators(self._published)
 
     def separate(self, device: torch.device, optimizers: Sequence[Optimizer], *, has_restored_torch: bool) -> None:
         """Mix the site's name into each generator that has begun like one of an older site. Collective.
 
-        A script that has restored its random state keeps it. `spread` itself `has_restored_torch` from `out`.
+        A script that resumes its `optimizers` keeps a state of its own. With `out`, `spread` `has_restored_torch`.
         """
         membership = self._membership
         older = membership.list_older_generators()
@@ -49,7 +48,9 @@ class SiteGenerators:
         seeds = {name: derive_seed(value, site) % 2**32 for (name, value), is_equal in pairs if is_equal}
         if has_restored_torch:
             seeds.pop(_TORCH, None)
-        if _TORCH in seeds and membership.processes.any(self._is_restored(optimizers, is_unique=not has_equal_state)):
+        # A generator shows no trace of a restore. But a script that only seeds it has the same state at all sites.
+        is_restored = not has_equal_state and any(map(has_loaded_state, optimizers))
+        if _TORCH in seeds and membership.processes.any(is_restored):
             if membership.processes.rank == 0:
                 announce(
                     "This site keeps the random state that its script has restored. Another site has begun with the "
@@ -68,15 +69,3 @@ class SiteGenerators:
                 "into the seed, so that it has its own noise, dropout and augmentation. Draw what must be equal before "
                 "spread, and restore a saved random state after it."
             )
-
-    def _is_restored(self, optimizers: Sequence[Optimizer], *, is_unique: bool) -> bool:
-        """Return whether the script has loaded torch's random state, which `is_unique` among the sites or not.
-
-        A generator shows no trace of that. But the script may still hold the state that it has loaded. And a script
-        that resumes its `optimizers` after only setting the seed has the same state at all sites.
-        """
-        if is_unique and any(map(has_loaded_state, optimizers)):
-            return True
-        shape = (len(self._torch_state),)
-        saved = [x for x in find_instances(torch.Tensor) if type(x) is torch.Tensor and x.dtype is torch.uint8]
-        return any(x.is_cpu and x.shape == shape and bytes(x.tolist()) == self._torch_state for x in saved)
