@@ -33,7 +33,8 @@ autodoc_default_options = {
     # Methods that scikit-learn adds to every estimator.
     "exclude-members": "set_fit_request, set_partial_fit_request, set_score_request, get_metadata_routing, set_output",
 }
-autodoc_mock_imports = ["transformers", "lightning", "accelerate"]  # optional, and not in the docs extra
+# These are optional, and not in the docs extra.
+autodoc_mock_imports = ["transformers", "lightning", "pytorch_lightning", "accelerate"]
 autodoc_member_order = "bysource"
 autodoc_inherit_docstrings = False
 autodoc_typehints = "signature"

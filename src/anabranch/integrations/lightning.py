@@ -22,7 +22,10 @@ from anabranch.utils.notices import notice
 if TYPE_CHECKING:
     from lightning.pytorch import Callback, LightningModule, Trainer
 else:
-    Callback = type("Callback", find_classes("Callback"), {"__module__": __name__})  # A trainer looks for its own.
+
+    class Callback(*find_classes("Callback")):
+        """A callback of both of Lightning's packages, since a trainer looks for the class of its own."""
+
 
 __all__ = ["SpreadCallback"]
 

@@ -38,7 +38,7 @@ def test_saved_plan_loads_unchanged(bandwidth: float, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("change", "message"),
-    [({"format": 6}, "too new"), ({"rows": [3]}, "Cannot read"), ({"tokens": "x"}, "Cannot read")],
+    [({"format": 7}, "too new"), ({"rows": [3]}, "Cannot read"), ({"tokens": "x"}, "Cannot read")],
 )
 def test_newer_or_damaged_file_is_rejected(change: dict[str, object], message: str, tmp_path: Path) -> None:
     path = make_plan().save(tmp_path)
