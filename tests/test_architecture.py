@@ -155,7 +155,8 @@ def test_only_the_feed_weights_a_step_and_only_attach_reaches_into_spread() -> N
         return {name.removeprefix("integrations/") for name in list_users(pattern) if name.startswith("integrations/")}
 
     assert list_in_integrations(r"\.count_items\(") == {"feed/base.py", "feed/own_feed.py", "feed/split_feed.py"}
-    assert list_in_integrations(r"GradientWeight\(|weight\.set\(|share\.is_spare =") == {"feed/split_feed.py"}
+    assert list_in_integrations(r"GradientWeight\(|weight\.set\(") == {"feed/weighing.py"}
+    assert list_in_integrations(r"share\.is_spare =") == {"feed/split_feed.py"}
     assert list_in_integrations(r"(?<!def )get_progress\(") == {"frameworks/attach.py"}
 
 

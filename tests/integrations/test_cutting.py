@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from anabranch.integrations.feed.cutting import Capacity, cut_batch, weigh_by_tokens
-from anabranch.integrations.feed.recipe import Recipe
+from anabranch.integrations.feed.recipe import FirstSite, Recipe
 from anabranch.strategies.runtime.batch_share import BatchShare
 
 RECIPE = Recipe(batch=17, microbatch=4, multiple=1, group=1, least=1, seed=0)
@@ -42,7 +42,7 @@ def compute_site(parts, by, use_weights):
             divided = [compute_gradient(each.inputs, sum(counts)) * len(parts) for each in part.microbatches]
         pairs = zip(part.microbatches, divided, strict=True)
         gradients.append(sum(x * each.weight if use_weights else x for each, x in pairs))
-    return sum(gradients) / len(parts), part.items
+    return sum(gradients) / len(parts), part.terms or part.items
 
 
 @pytest.mark.parametrize("use_weights", [True, False])
@@ -60,3 +60,21 @@ def test_three_unequal_shares_give_the_gradient_of_the_batch_only_with_their_wei
     combined = sum(gradient * items for gradient, items in results) / sum(items for _, items in results)
     whole = compute_gradient(rows, None if by == "examples" else count_tokens(rows))
     assert torch.allclose(combined, whole, rtol=0, atol=1e-12) == use_weights
+
+
+def cut_for_trainer(examples, positions, capacity, recipe=RECIPE._replace(batch=16)):  # noqa: B008
+    share = BatchShare(recipe.batch, capacity.microbatch, unit=recipe.microbatch)
+    share.positions, share.place = positions, (int(positions.start > 0), 2)
+    share.is_whole = positions.start % share.unit == positions.stop % share.unit == 0
+    return [each.inputs for each in cut_batch([list(range(examples))], share, recipe, capacity).microbatches]
+
+
+def test_trainer_with_a_larger_batch_keeps_the_first_sites_microbatches():
+    assert cut_for_trainer(16, range(8, 16), Capacity(16, first=FirstSite())) == [[8, 9, 10, 11], [12, 13, 14, 15]]
+    assert cut_for_trainer(6, range(8, 16), Capacity(16, first=FirstSite())) == [[4, 5]]
+    assert cut_for_trainer(6, range(8, 16), Capacity(16, first=FirstSite(processes=2))) == [[3, 4, 5]]
+
+
+def test_data_parallel_gets_equal_parts_for_its_gpus():
+    capacity = Capacity(4, first=FirstSite(), gpus=2)
+    assert cut_for_trainer(16, range(7), capacity) == [[0, 1, 2, 3], [4, 5], [6]]

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from anabranch.sites import Arrival, divide_batch, divide_equally, locate_share
+from anabranch.sites import Arrival, divide_batch, divide_equally, locate_share, plan_division
+from anabranch.utils.shares import Parts
 
 
 def arrive(counts, seconds):
@@ -79,3 +80,22 @@ def test_short_steps_get_one_trial_and_stay_equal_if_they_are_mostly_fixed():
     assert divide(trial, {"a": 0.002, "b": 0.002}, 480) == equal
     assert divide(equal, {"a": 0.002, "b": 0.0026}, 480) == equal
     assert divide(equal, {"a": 0.002, "b": 0.006}, 480)["b"] < 16
+
+
+def plan(counts, seconds, parts=Parts.EVEN, microbatch=4):
+    arrivals = {site: x._replace(parts=parts, timed_steps=31) for site, x in arrive(counts, seconds).items()}
+    return plan_division(sum(counts.values()), arrivals, microbatch=microbatch)
+
+
+def test_whole_microbatches_stay_unless_finer_shares_clearly_shorten_the_step():
+    equal = {"a": 16, "b": 16}
+    assert plan(equal, {"a": 1.0, "b": 1.2}) == (equal, Parts.EVEN, False)
+    assert plan(equal, {"a": 1.0, "b": 3.0}) == ({"a": 24, "b": 8}, Parts.EVEN, False)
+    assert plan(equal, {"a": 1.0, "b": 3.0}, microbatch=16) == ({"a": 24, "b": 8}, Parts.EVEN, True)
+    assert plan({"a": 17, "b": 15}, {"a": 1.06, "b": 0.94}).counts == equal
+
+
+@pytest.mark.parametrize("parts", [Parts.UNKNOWN, Parts.WEIGHTED, Parts.DIFFERENT])
+def test_parts_that_are_not_known_to_add_up_apart_keep_whole_microbatches_at_any_cost(parts):
+    division = plan({"a": 11, "b": 11, "c": 10}, {"a": 1.0, "b": 1.0, "c": 1.0}, parts, microbatch=16)
+    assert division == ({"a": 16, "b": 16, "c": 0}, parts, True)

@@ -12,9 +12,10 @@ from anabranch.data import Dataset, Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.inspection.model_checks import preserving_module_and_rng, run_trial_forward
+from anabranch.training.inspection.model_checks import run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
@@ -94,7 +95,7 @@ def _is_per_example_loss(loss: Loss, shape: torch.Size, targets: Tensor) -> bool
     low, high = float(targets.min()), float(targets.max())
     fractions = torch.linspace(0.3, 0.7, shape.numel(), dtype=torch.float64, device=targets.device)
     outputs = low + (high - low) * fractions.reshape(shape)
-    with preserving_module_and_rng(_as_module(loss)), torch.no_grad(), exclusive(warnings.catch_warnings()):
+    with leaving_no_trace(_as_module(loss)), torch.no_grad(), exclusive(warnings.catch_warnings()):
         warnings.simplefilter("ignore")
         warnings.filterwarnings("error", _BROADCAST_WARNING)
         try:
@@ -122,8 +123,8 @@ def _accepts_targets(module: nn.Module, loss: Loss, output: Any, targets: Tensor
     """Return whether `loss` and its backward pass run on `output` and `targets` without an error."""
     leaves = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.is_floating_point()), output)
     with (
-        preserving_module_and_rng(module),
-        preserving_module_and_rng(_as_module(loss)),
+        leaving_no_trace(module),
+        leaving_no_trace(_as_module(loss)),
         torch.enable_grad(),
         exclusive(warnings.catch_warnings()),
     ):
@@ -143,8 +144,8 @@ def _check_no_broadcast(module: nn.Module, loss: Loss, output: Any, targets: Ten
     if not isinstance(output, Tensor) or output.numel() == targets.numel():
         return
     with (
-        preserving_module_and_rng(module),
-        preserving_module_and_rng(_as_module(loss)),
+        leaving_no_trace(module),
+        leaving_no_trace(_as_module(loss)),
         torch.no_grad(),
         exclusive(warnings.catch_warnings(record=True)) as caught,
     ):

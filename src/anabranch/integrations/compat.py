@@ -200,6 +200,11 @@ def has_read_all_batches(epoch_loop: Any) -> bool:
     return bool(epoch_loop._num_ready_batches_reached())
 
 
+def prepare_transfer(module: Any, batch: Any) -> Any:
+    """Call `on_before_batch_transfer` of Lightning's `module` or of its data module. No public method chooses."""
+    return module._on_before_batch_transfer(batch, dataloader_idx=0)
+
+
 def is_accumulating(epoch_loop: Any) -> bool:
     """Return whether the current batch of `epoch_loop` ends without a step."""
     return bool(epoch_loop._should_accumulate())

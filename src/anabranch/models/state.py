@@ -21,6 +21,7 @@ from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write,
 from anabranch.utils.torch_compat import get_buffer_table, is_persistent, to_local
 
 _PIECE_BYTES = 1 << 18
+_MAX_FROZEN_BYTES = 1 << 30  # More than this on a GPU is a pretrained base, which no forward pass changes.
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -294,7 +295,10 @@ class StructureSnapshot:
 def preserving(module: nn.Module) -> Iterator[None]:
     """Restore the parameters, buffers and attributes of `module` when the context exits."""
     structure = StructureSnapshot(module)
-    tensors = [(x, x.data, copy_values(x)) for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
+    dense = [x for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
+    frozen = [x for x in dense if isinstance(x, nn.Parameter) and not (x.requires_grad or x.is_cpu)]
+    constant = {id(x) for x in frozen} if sum(x.nbytes for x in frozen) > _MAX_FROZEN_BYTES else set()
+    tensors = [(x, x.data, _copy_to_host(x)) for x in dense if id(x) not in constant]
     try:
         yield
     finally:
@@ -303,6 +307,12 @@ def preserving(module: nn.Module) -> Iterator[None]:
                 memory.copy_(content)
             tensor.data = memory
         structure.restore()
+
+
+def _copy_to_host(tensor: Tensor) -> Tensor:
+    """Return a copy of a module's `tensor` that takes none of a GPU's memory, which a trial pass needs."""
+    is_on_gpu = type(tensor) in (Tensor, nn.Parameter) and not (tensor.is_cpu or tensor.is_meta)
+    return tensor.detach().cpu() if is_on_gpu else copy_values(tensor)
 
 
 def is_dense(tensor: Tensor) -> bool:

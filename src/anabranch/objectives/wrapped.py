@@ -140,11 +140,7 @@ class Accumulated(Wrapped):
         count = self._parts() if callable(self._parts) else self._parts
         parts = batch.split(min(count, len(batch)))
         sizes: Sequence[float] = [len(part) for part in parts]
-        weights = None
-        if self._counter:
-            weights = self._counter.compute_weights([self._counter.count(part.y) for part in parts], sizes)
-        if weights is None and self._is_by_size():
-            weights = [size * len(parts) / len(batch) for size in sizes]
+        weights = weigh_minibatches(parts, self._counter, is_by_size=self._is_by_size())
         # A minibatch without labels is left out, because its gradient may be NaN.
         terms = [term for term in zip(parts, weights or [1.0] * len(parts), weights or sizes, strict=True) if term[1]]
         total = 0.0
@@ -169,6 +165,18 @@ class Accumulated(Wrapped):
             if (unused := self._objective.unused()) is not None:
                 self._unused = [index for index in unused if self._unused is None or index in self._unused]
         return total / sum(weights or sizes), self._sum
+
+
+def weigh_minibatches(parts: Sequence[Batch], counter: LabelCounter | None, *, is_by_size: bool) -> list[float] | None:
+    """Return the weights of the `parts` of a batch, with a mean of 1, or None if they count equally.
+
+    They count by their labels if `counter` finds any masked, and otherwise by their examples if `is_by_size`.
+    """
+    sizes = [len(part) for part in parts]
+    weights = counter.compute_weights([counter.count(part.y) for part in parts], sizes) if counter else None
+    if weights is None and is_by_size:
+        return [size * len(parts) / sum(sizes) for size in sizes]
+    return weights
 
 
 class Counted(Wrapped):

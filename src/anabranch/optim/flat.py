@@ -1,7 +1,7 @@
 """`FlatOptimizer`, which applies a torch.optim optimizer and its schedule to one flat tensor."""
 
-from collections.abc import Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Container, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -36,28 +36,6 @@ def _is_per_weight(name: str, state: Tensor) -> bool:
     return bool(state.dim()) and name != _SKIPPED
 
 
-def is_normalizing(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether `optimizer` is a kind of Adam or Muon. Those of other libraries share only their names."""
-    return any(name in kind.__name__.lower() for kind in type(optimizer).__mro__ for name in ("adam", "muon"))
-
-
-@contextmanager
-def raising_rates(optimizers: Sequence[torch.optim.Optimizer], factor: float) -> Iterator[None]:
-    """Multiply the learning rates of the normalizing `optimizers` by `factor`, and keep the weight decay of a step."""
-    earlier = list[tuple[dict[str, Any], dict[str, Any]]]()
-    for group in (group for each in optimizers if is_normalizing(each) for group in each.param_groups):
-        earlier.append((group, {name: group[name] for name in ("lr", "weight_decay") if name in group}))
-        group["lr"] = group["lr"] * factor
-        # A decay that is not decoupled is a part of the gradient.
-        if group.get("weight_decay") and group.get("decoupled_weight_decay", True):
-            group["weight_decay"] = group["weight_decay"] / factor
-    try:
-        yield
-    finally:
-        for group, values in earlier:
-            group.update(values)
-
-
 @dataclass(frozen=True)
 class Momentum:
     """The state of SGD with momentum, for fused kernels that apply the update themselves.
@@ -83,7 +61,7 @@ class FlatOptimizer:
 
     Attributes:
         norm_mode: When to record the gradient's norm for `take_norm`.
-        rate_factor: A factor on the learning rate of Adam and Muon. Neither a schedule nor a checkpoint sees it, and
+        rate_factor: A factor on the learning rate of normalized steps. No schedule or checkpoint sees it, and
             the weight decay of a step stays the same.
         must_match_other_devices: Whether other devices take the same step, so that it must not round to bfloat16.
     """
@@ -203,15 +181,24 @@ class FlatOptimizer:
                 self._norm = norm if self._norm is None else self._norm
             elif self._needs_norm:
                 self._norm = length(gradient)
-            with raising_rates(self._optimizers, self.rate_factor) if self.rate_factor != 1 else nullcontext():
+            with self._raising_rates():
                 self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
         self.advance_step()
 
+    def _raising_rates(self) -> AbstractContextManager[None]:
+        if self.rate_factor == 1:
+            return nullcontext()
+        from anabranch.optim.scaling import raising_rates  # Only split batches need it.
+
+        return raising_rates(self._optimizers, self.rate_factor)
+
     @property
     def normalizes_steps(self) -> bool:
         """Whether `rate_factor` has any effect."""
+        from anabranch.optim.scaling import is_normalizing
+
         return any(map(is_normalizing, self._optimizers))
 
     @property

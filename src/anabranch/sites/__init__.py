@@ -51,9 +51,9 @@ if TYPE_CHECKING:
     from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import describe_balance, describe_shares
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
-    from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share
+    from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share, plan_division
     from anabranch.sites.log.step_clock import StepClock
-    from anabranch.sites.log.verdicts import DIFFERENT_WEIGHTS, Arrival
+    from anabranch.sites.log.verdicts import DIFFERENT_WEIGHTS, NO_ITEMS, Arrival, has_different_data
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
@@ -92,6 +92,7 @@ __all__ = [
     "HASH_BITS",
     "LOCAL",
     "MAX_DEFINITION_BYTES",
+    "NO_ITEMS",
     "ORDER_SITE",
     "REGULAR",
     "SITE_CONNECTIONS",
@@ -145,6 +146,7 @@ __all__ = [
     "get_last_rollback",
     "get_name",
     "get_size",
+    "has_different_data",
     "hash_text",
     "is_neutral_option",
     "is_relay_address",
@@ -154,6 +156,7 @@ __all__ = [
     "merge_histories",
     "parse_choice",
     "parse_relay_address",
+    "plan_division",
     "read_gain",
     "resolve_token",
     "shorten",
@@ -175,8 +178,8 @@ export_lazily(
         "sites.log.pace": "describe_balance describe_shares",
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
-        "sites.log.shares": "divide_batch divide_equally locate_share",
-        "sites.log.verdicts": "DIFFERENT_WEIGHTS Arrival",
+        "sites.log.shares": "divide_batch divide_equally locate_share plan_division",
+        "sites.log.verdicts": "DIFFERENT_WEIGHTS NO_ITEMS Arrival has_different_data",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

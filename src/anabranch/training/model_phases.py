@@ -360,6 +360,11 @@ class ModelPhases(ResolvedPhases):
         microbatch = options.microbatch_size or phase.batch // phase.plan.accumulate
         has_batch_norm = any(map(is_batch_norm, module.modules()))
         share = BatchShare(phase.batch, microbatch, _LEAST_WITH_BATCH_NORM if has_batch_norm else 1)
+        is_known = self._run.model.is_built_in or self._run.model.is_language_model  # Their losses are means.
+        if isinstance(phase.plan, Supervision) and not is_known:
+            share.unit = phase.batch // phase.plan.accumulate
+            share.parts = phase.plan.finding.parts
+            share.warning = phase.plan.finding.warning if self._replica.team.rank == 0 else ""
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
         if self._site and splits:  # Otherwise it is said once the first further site has decided.
             log_wrapped(describe_splitting(phase.batch) + limit)

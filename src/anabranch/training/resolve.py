@@ -6,7 +6,7 @@ The settings are chosen in this order: device, data, model, hyperparameters, thr
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -33,7 +33,9 @@ from anabranch.objectives.evaluation.partition import is_valid_one_hot
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
+from anabranch.objectives.outputs import LOSSES
 from anabranch.optim.settings import ADAMS
+from anabranch.sites import SPLIT_BATCHES
 from anabranch.strategies.multisite.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.strategies.one_process import OneProcess
 from anabranch.strategies.registry.declaration import rule_of
@@ -61,6 +63,8 @@ from anabranch.training.initial_weights import check_source
 from anabranch.training.inputs.data import apply_class_weights
 from anabranch.training.inspection.label_counting import find_label_counter
 from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
+from anabranch.training.inspection.part_comparison import compare_minibatches
+from anabranch.training.joining.describing import get_job_value
 from anabranch.training.language import check_model_fits
 from anabranch.training.muon import describe_muon
 from anabranch.training.outer_settings import resolve_outer_settings, resolve_period
@@ -144,12 +148,29 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         is_dense = run.model.is_language_model  # Its windows of text are never padded.
         counter = None if is_dense else find_label_counter(meta_model, user_objects.loss, run.dataset)
         run = replace(run, training=replace(run.training, plan=replace(run.training.plan, counter=counter)))
+        run = _compare_parts(run, meta_model)
     run = _prepare_kernels(run, meta_model)
     return replace(
         run,
         has_spare_cores=cores > threads and config.parallel.world != "simulated",
         reordered_dataset=_partition_by_class(run),
     )
+
+
+def _compare_parts(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
+    """Return `run` with what a trial shows of the parts of its minibatches, if it may have to cut those."""
+    parallel = run.config.parallel
+    phase = cast(Phase[Supervision], run.training)
+    plan = phase.plan
+    splits = get_job_value(run.config, SPLIT_BATCHES) is not False if parallel.join else parallel.split_batches
+    if not (splits and (parallel.join or run.workers > 1)) or run.model.is_language_model:
+        return run
+    if any(p.is_meta for p in module.parameters()):
+        return run
+    size = min(run.training.batch // plan.accumulate, parallel.microbatch_size or run.training.batch)
+    loss = run.user_objects.loss or LOSSES[plan.outputs]
+    finding = compare_minibatches(module, loss, run.dataset.train, plan.counter, size)
+    return replace(run, training=replace(phase, plan=replace(plan, finding=finding)))
 
 
 def _fit_model_to_data(

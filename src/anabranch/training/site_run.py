@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -43,6 +43,7 @@ from anabranch.strategies import Shard, Strategy, Task, TaskState
 from anabranch.strategies.base import iter_steps
 from anabranch.strategies.multisite.checksums import project_values
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.embedding_rows import find_embeddings
 from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.multisite.joint_stopping import JOINT_ERRORS, make_joint
 from anabranch.strategies.multisite.model_meaning import describe_meaning
@@ -72,6 +73,7 @@ from anabranch.training.joining.describing import (
     describe_settings,
     get_job_value,
 )
+from anabranch.training.joining.examples_hash import hash_training_examples
 from anabranch.training.joining.splitting import ADDING, describe_option, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Plan
@@ -90,6 +92,7 @@ _REPETITION = "#repetition"  # No site has this name.
 _UNEVEN = 1.3
 _TASK = "task number"
 _LAYER = "layer."
+_DATA_SIZES = "sizes of split data"  # name of the correction in checkpoints
 _RESULT_SECONDS = 60.0
 _FIRST_GAIN_SECONDS = 15.0
 _MAX_GAIN_PAUSE_SECONDS = 600.0
@@ -142,7 +145,13 @@ class _BackupTakeover(Callback):
 
 
 class _PhaseLoop(SiteLoop):
-    """The loop of the phase at that `place`, which calls `start` before its first step."""
+    """The loop of the phase at that `place`, which calls `start` before its first step.
+
+    Attributes:
+        task: The phase's present task.
+    """
+
+    task: Task
 
     def __init__(self, place: TaskPlace, start: Callable[[], None], *, has_gradients: bool) -> None:
         self.place = place
@@ -151,6 +160,9 @@ class _PhaseLoop(SiteLoop):
 
     def on_start(self) -> None:
         self._start()
+
+    def is_normalized(self, parameter: int) -> bool:  # noqa: ARG002
+        return any(optimizer.normalizes_steps for optimizer in self.task.optimizers[:1])
 
 
 @dataclass
@@ -234,7 +246,9 @@ class SiteRun:
             module_state = SiteState(network, membership.processes)
             sites = ElasticGroup(membership, self._steps, module_state, loop, undo, len(task.shard))
             journal.store_job(partial(_describe_job, sites))
-            while received := sites.catch_new_state(partial(self._run_strategy, sites, task, network, base, state)):
+            while received := sites.catch_new_state(
+                partial(self._run_strategy, sites, loop, task, network, base, state)
+            ):
                 base = None
                 state = _continue_at(received, task, splits=splits)
                 task = make_task(state)
@@ -249,6 +263,7 @@ class SiteRun:
     def _run_strategy(
         self,
         sites: ElasticGroup,
+        loop: _PhaseLoop,
         task: Task,
         network: nn.Module,
         base: str | torch.Tensor | None,
@@ -271,7 +286,11 @@ class SiteRun:
             return self._keep_checkpoint(f"round-{sites.membership.position.round}", step)
 
         hooks = Hooks(begin_wait, check_stop, keep, lambda: RunJournal.stop_signal(journal))
-        sites.attach(task, get_roles(task), self._list_shapes(network, task), hooks, base)
+        loop.task = task
+        shapes = self._list_shapes(network, task)
+        sites.attach(task, get_roles(task), shapes, hooks, base, embeddings=self._list_embeddings(network, shapes))
+        if task.shard.share:
+            self._describe_data(sites, task)
         if received:
             gc.collect()  # The earlier task and its strategy refer to each other, and hold several copies of the model.
         try:
@@ -281,6 +300,27 @@ class SiteRun:
         except Rejoined as rejoined:
             self._follow_phase(rejoined, sites)
             raise
+
+    def _describe_data(self, sites: ElasticGroup, task: Task) -> None:
+        """Let the site count by the size of its data if another has different ones, unless its job began otherwise."""
+        is_weighted = bool(self.run.config["weight_by_examples"])
+        if not (task.uses_correction(_DATA_SIZES) or is_weighted):
+            sites.describe_data(0, 0)
+            return
+        part = parse_site_part(self._name) or ""
+        identity = self._name if is_weighted else f"{self._examples_hash} {part}"
+        [checksum] = sites.membership.processes.broadcast(zlib.crc32(identity.encode()))
+        sites.describe_data(len(task.shard), checksum)
+
+    @cached_property
+    def _examples_hash(self) -> str:
+        return hash_training_examples(self.run.dataset)
+
+    def _list_embeddings(self, network: nn.Module, shapes: Sequence[torch.Size]) -> list[int]:
+        """Return the indices of the embeddings among the parameters with these `shapes`."""
+        module = self.replica.get_full_model(network)
+        trained = [p for p in module.parameters() if p.requires_grad]
+        return find_embeddings(module, trained) if [p.shape for p in trained] == list(shapes) else []
 
     def _find_place(self, number: int) -> TaskPlace:
         if len(self._phases) == 1:

@@ -6,7 +6,7 @@ examples, as in De Filippo De Grazia, Stoianov & Zorzi 2012.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
@@ -51,6 +51,7 @@ from anabranch.strategies.runtime.task_state import CORRECTION
 from anabranch.strategies.sync.sending import check_runs_on_parts
 from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.data_order import follow_stages
+from anabranch.training.inspection.part_comparison import PartFinding
 from anabranch.training.journal import EvaluationStopped
 from anabranch.training.muon import bind_muon
 from anabranch.utils.status import logger
@@ -82,6 +83,7 @@ class Supervision:
         max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
         optimizer: The user's functions that create the optimizers and schedulers.
         counter: Rule that weights minibatches and workers by their labels, if those may be padded or masked.
+        finding: How the parts of a minibatch add up, if the run may split its batches.
         norm_mode: When to record the gradient norm. Fused kernels record it only if clipping computes it.
     """
 
@@ -103,6 +105,7 @@ class Supervision:
     optimizer: UserOptimizer | None = None
     counter: LabelCounter | None = None
     norm_mode: NormMode = "clipped"
+    finding: PartFinding = field(default_factory=PartFinding)
 
     def with_weighted_loss(self) -> "Supervision":
         """Return a copy of these settings that uses the sample-weighted loss for both training and monitoring."""
@@ -143,7 +146,7 @@ def supervise(
         counter=plan.counter,
     )
     if plan.accumulate > 1 and (share := shard.share):  # A share rarely falls into equal minibatches.
-        objective = Accumulated(objective, share.count_microbatches, plan.counter, lambda: share.fraction < 1)
+        objective = Accumulated(objective, share.count_microbatches, plan.counter, lambda: share.counts_examples)
     elif plan.accumulate > 1:
         objective = Accumulated(objective, plan.accumulate, plan.counter)
     if plan.counter:

@@ -19,10 +19,11 @@ from anabranch.comm.base import Communicator, Json, get_untimed
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import UsageError
 from anabranch.models.meta import MetaWeights, batch_for_meta, copy_to_meta
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss, Precision
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_of, loss_of
 from anabranch.training.inspection.input_types import without_compilation
-from anabranch.training.inspection.model_checks import preserving_module_and_rng, trial_rows
+from anabranch.training.inspection.model_checks import trial_rows
 from anabranch.training.language import build_language_model, get_context
 from anabranch.training.roofline import measure_peak_gflops
 from anabranch.training.run import ResolvedRun
@@ -110,7 +111,7 @@ def count_step_flops(module: nn.Module, batch: Batch, loss: Loss | None = None) 
     from anabranch.models.operation_counter import OperationCounter
 
     counter = OperationCounter(module)
-    with without_compilation(module), preserving_module_and_rng(module), torch.enable_grad():
+    with without_compilation(module), leaving_no_trace(module), torch.enable_grad():
         if not module.training:
             module.train()
         with MetaWeights(), counter, FusedKernels(counter):  # type: ignore[no-untyped-call]

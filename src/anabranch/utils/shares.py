@@ -3,12 +3,36 @@
 import heapq
 import math
 from collections.abc import Sequence
+from enum import IntEnum
 from itertools import accumulate, pairwise
 
 LEAST_GAIN = 1.05
 """The factor by which another division must shorten the longest step. Steps vary by less without a cause."""
 
 _MAX_PIECES = 32  # Each count is another shape, for which `torch.compile` may compile.
+
+
+class Parts(IntEnum):
+    """What a site knows about the parts of a microbatch. The highest value of any site holds for the job."""
+
+    UNKNOWN = 0
+    WANTED = 1  # The site cuts microbatches, but has no room to compare one with its parts.
+    EVEN = 2  # They add up as the loss shows, and its denominator has so far followed the examples.
+    MEAN = 3  # They add up by their examples, whatever the loss shows.
+    SUM = 4  # They add up without any weights.
+    WEIGHTED = 5  # They add up by the denominators of a mean, which differ between examples.
+    DIVIDED = 6  # They add up by the numbers that divide a sum.
+    DIFFERENT = 7  # They do not add up, or that could not be found out.
+
+    @property
+    def add_up(self) -> bool:
+        """Whether a site that has all parts of a microbatch gets its gradient."""
+        return Parts.EVEN <= self < Parts.DIFFERENT
+
+    @property
+    def may_be_apart(self) -> bool:
+        """Whether that also holds if the parts are at different sites, which know only their own denominators."""
+        return Parts.EVEN <= self <= Parts.SUM
 
 
 def count_pieces(batch: int, workers: int, least: int = 1) -> int:

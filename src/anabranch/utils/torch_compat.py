@@ -155,6 +155,16 @@ def get_running_node_number() -> int | None:
     return None if node is None else int(node._sequence_nr())
 
 
+def get_saved(node: object, name: str) -> Any:
+    """Return the argument `name` that a node of autograd's graph has saved, or None. No public attribute has it.
+
+    A tensor that a hook has packed counts as missing, since unpacking may recompute it or work only once.
+    """
+    if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None):
+        return None
+    return getattr(node, f"_saved_{name}", None)
+
+
 def list_aliased_results(operator: Any) -> list[bool]:
     """Return whether each result of an ATen `operator` shares memory with an input. Only its schema tells."""
     return [result.alias_info is not None for result in operator._schema.returns]

@@ -12,7 +12,12 @@ Each loop has one `Feed`. Nothing here knows the optimizer, or the framework tha
       cutting.py         the cut of a batch into microbatches, and their weights
       part_loader.py     the loading of those
       split_order.py     their passes in a user's own loop
+      reduction.py       what a loss was divided by
+      weighing.py        the correction of the weights by that
       gradient_weight.py the hooks that apply a weight
+      part_check.py      a trainer's comparison of a microbatch with its parts
+      loop_losses.py     the losses of a user's own loop
+      backward.py        the hook that sees those
     samplers.py          the conventions of torch's loaders
     accelerate.py        those of Accelerate's
 """

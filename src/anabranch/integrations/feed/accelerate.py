@@ -28,6 +28,11 @@ def is_prepared(loader: object) -> bool:
     return hasattr(loader, "gradient_state")
 
 
+def get_accumulation(loader: Any) -> int:
+    """Return the number by which `Accelerator.backward` divides each loss, or 0 unless `loader` is prepared."""
+    return loader.gradient_state.num_steps if is_prepared(loader) else 0
+
+
 def count_drawn_batches(loader: Any, length: int, steps: int) -> int | None:
     """Return the batches of that many `steps` over passes of `length`, or None unless Accelerate accumulates them."""
     if not (length and is_prepared(loader) and loader.gradient_state.num_steps > 1):

@@ -37,6 +37,7 @@ class Feed(ABC):
 
     def __init__(self, sites: "ElasticGroup | None") -> None:
         self._sites = sites
+        self._has_tokens = False  # whether the loop has named those of its present step
 
     @abstractmethod
     def open_order(
@@ -58,8 +59,8 @@ class Feed(ABC):
         """Wrap the time for which a user's own loop has `batch`. Unless it `is_in_loop`, a thread prefetches it."""
 
     @abstractmethod
-    def begin_step(self) -> None:
-        """Check the data of the step that now begins."""
+    def begin_step(self, *, overflow: bool) -> None:
+        """Check the data of the step that now begins. A `GradScaler` skips one with an `overflow`."""
 
     @abstractmethod
     def end_step(self) -> None:
@@ -76,6 +77,7 @@ class Feed(ABC):
             raise UsageError(f"tokens must be finite and at least 0, got {tokens}.")
         sites = self._sites
         if sites and self.counts_items:
+            self._has_tokens = True
             sites.steps.count_items(sites.membership.processes.sum(tokens)[0], is_total=True)
         elif sites or has_ranks:
             notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")

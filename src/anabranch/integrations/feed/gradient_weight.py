@@ -1,4 +1,4 @@
-"""The hooks that give the gradient of a microbatch the weight that `cutting.py` has found for it."""
+"""The hooks that give the gradient of a microbatch the weight that `weighing.py` has found for it."""
 
 from contextlib import ExitStack
 

@@ -54,7 +54,7 @@ class OwnFeed(Feed):
             sites.steps.count_items(sites.membership.processes.sum(examples)[0])
         yield
 
-    def begin_step(self) -> None:
+    def begin_step(self, *, overflow: bool) -> None:
         """Do nothing, because a worker may take its batches from anywhere."""
 
     def end_step(self) -> None:

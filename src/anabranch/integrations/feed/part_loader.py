@@ -1,6 +1,7 @@
 """The loader of one process's part of each of the job's batches, which prefetches the following ones."""
 
 import copy
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -8,6 +9,7 @@ from typing import Any
 
 from anabranch.integrations.feed.cutting import Capacity, StepPart, WholeBatch, cut_batch
 from anabranch.integrations.feed.job_order import JobOrder
+from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.seeding import generator
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -31,12 +33,25 @@ class PartLoader:
         share: The site's part of each, which may change between any two.
         processes: The processes that divide that part again.
         seed: A number that differs between sites, for the seeds of the loader's workers.
+        first: The first site, if this is a trainer that keeps its microbatches.
+        gpus: The devices of this site's `DataParallel`.
     """
 
-    def __init__(self, order: JobOrder, share: BatchShare, processes: SiteProcesses, seed: int) -> None:
+    def __init__(
+        self,
+        order: JobOrder,
+        share: BatchShare,
+        processes: SiteProcesses,
+        seed: int,
+        first: FirstSite | None = None,
+        gpus: int = 1,
+    ) -> None:
+        source = order.source
         self.order = order
         self._share = share
-        self._capacity = Capacity(order.source.microbatch, order.source.has_own_batches, processes.size, processes.rank)
+        self.capacity = Capacity(
+            source.microbatch, source.has_own_batches, processes.size, processes.rank, first, source.has_own_order, gpus
+        )
         self._seed = seed
         self._indices = _Indices()
         self._loader: Iterable[Any] | None = None
@@ -51,10 +66,24 @@ class PartLoader:
         part = replace(self._cut(order.seek(turn, index), share), ends_pass=order.ends_pass)
         if order.source.is_stream:
             return part.with_inputs([order.source.collate(each.inputs) for each in part.microbatches])
-        if self._prefetched != (order.turn, order.index, share.positions, share.place):
+        cut = (share.positions, share.place, share.is_whole, share.parts.add_up)
+        if self._prefetched != (order.turn, order.index, cut):
             self._restart()
-        self._prefetched = (order.turn, order.index + 1, share.positions, share.place)
+        self._prefetched = (order.turn, order.index + 1, cut)
         return part.with_inputs([next(self._loaded) for _ in part.microbatches])
+
+    def count_pieces(self) -> int:
+        """Return the most forward passes that the site's processes need together for a whole batch of a trainer."""
+        recipe = self.order.recipe
+        limit = self.capacity.microbatch
+        if self.capacity.has_own_batches:
+            return max(1, round(recipe.batch / limit))
+        return math.ceil(recipe.batch / recipe.microbatch) * math.ceil(recipe.microbatch / limit)
+
+    def for_whole_batches(self) -> "PartLoader":
+        """Return a loader of all microbatches of the same batches, for this process alone."""
+        whole = BatchShare(self._share.batch, self._share.microbatch, unit=self._share.unit)
+        return PartLoader(self.order, whole, SiteProcesses(), self._seed, self.capacity.first)
 
     def close(self) -> None:
         """End the loader's workers, and leave the user's samplers as they were."""
@@ -68,7 +97,7 @@ class PartLoader:
         self._loaded = iter(())
         self._indices.make = partial(self._iter_indices, order.index, copy.copy(self._share))
         if self._loader is None or (order.turn != self._turn and not order.source.options["persistent_workers"]):
-            seeds = generator(order.recipe.seed, self._seed, self._capacity.rank, order.turn)
+            seeds = generator(order.recipe.seed, self._seed, self.capacity.rank, order.turn)
             self._loader = order.source.make_loader(self._indices, seeds)
         self._turn = order.turn
         self._loaded = iter(self._loader)
@@ -80,4 +109,4 @@ class PartLoader:
             index += 1
 
     def _cut(self, batch: WholeBatch, share: BatchShare) -> StepPart:
-        return cut_batch(batch, share, self.order.recipe, self._capacity, self.order.turn)
+        return cut_batch(batch, share, self.order.recipe, self.capacity, self.order.turn)

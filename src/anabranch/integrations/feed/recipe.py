@@ -9,7 +9,9 @@ from anabranch.integrations.feed.source import ExampleSource
 from anabranch.utils.torch_compat import is_batch_norm
 
 SEEDS = 1 << 32
-"""The limit of a recipe's seed, and of its other numbers."""
+"""The limit of a recipe's seed, and of the checksum of its data."""
+COUNTS_DATA = 1 << 32
+"""The bit above that checksum in a job that counts sites with different data by its size. Release 0.6 did not."""
 
 
 class Recipe(NamedTuple):
@@ -22,7 +24,7 @@ class Recipe(NamedTuple):
         group: The number of consecutive examples that must stay together.
         least: The fewest groups that the model can train on.
         seed: The seed of the order.
-        checksum: That of the first site's data and order.
+        checksum: That of the first site's data and order, perhaps with the bit `COUNTS_DATA`.
     """
 
     batch: int
@@ -34,11 +36,18 @@ class Recipe(NamedTuple):
     checksum: int = 0
 
 
-class LossDivisor(NamedTuple):
-    """The `value` by which a framework divides each gradient beyond its mean. The job's own `is_settled`."""
+class FirstSite(NamedTuple):
+    """The properties of a job's first trainer that decide its microbatches and the scale of its gradient.
 
-    value: int
-    is_settled: bool
+    Attributes:
+        divisor: The number by which its framework divides each gradient beyond its mean.
+        processes: The number of its processes.
+        gpus: The devices of its `DataParallel`.
+    """
+
+    divisor: int = 1
+    processes: int = 1
+    gpus: int = 1
 
 
 def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:

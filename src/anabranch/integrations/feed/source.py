@@ -8,11 +8,22 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from anabranch.integrations.feed import accelerate
 from anabranch.integrations.feed.samplers import find_length, get_loader_options, iter_samplers, list_seed_names
 from anabranch.seeding import get_script_seed, private_generators, seed_global_generators
+
+_PLAIN_SAMPLERS = (SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler, DistributedSampler)
 
 
 class _Stream(IterableDataset[Any]):
@@ -41,6 +52,7 @@ class ExampleSource:
         is_stream: Whether `iter_pass` yields the examples themselves, and not their indices.
         is_collated: Whether the examples are whole batches.
         has_own_batches: Whether `iter_pass` yields the lists of a custom batch sampler, which must not be merged.
+        has_own_order: Whether a custom sampler of either kind arranges the examples.
         microbatch: The examples that a process computes at once.
         drops_last: Whether a pass leaves out an incomplete microbatch.
         length: The number of items that `iter_pass` yields, or 0 if that is not known.
@@ -62,6 +74,8 @@ class ExampleSource:
         self.has_own_batches = not (is_regular or self.is_collated)
         self.drops_last = is_regular and sampler.drop_last
         self._sampler = sampler.sampler if is_regular else sampler
+        is_plain = self.is_stream or self.is_collated or isinstance(self._sampler, _PLAIN_SAMPLERS)
+        self.has_own_order = not is_plain
         self._samplers = [self._sampler, *iter_samplers(loader if is_opaque else self._sampler)]
         self._seeds = [(x, name, getattr(x, name)) for x in self._samplers for name in list_seed_names(x)]
         self._epochs = [(x, "epoch", x.epoch) for x in self._samplers if "epoch" in getattr(x, "__dict__", ())]
@@ -101,8 +115,14 @@ class ExampleSource:
             yield from map(list, self._sampler) if self.has_own_batches else self._sampler
 
     def collate(self, examples: list[Any]) -> Any:
-        """Return the microbatch of these `examples` of a stream."""
+        """Return the microbatch of these `examples`."""
         return self.options["collate_fn"](examples[0] if self.is_collated else examples)
+
+    def fetch(self, items: list[Any]) -> list[Any]:
+        """Return the examples for these `items` of `iter_pass`, under a fixed random augmentation."""
+        if self.is_stream:
+            return items
+        return self._load_aside(_keep, sampler=items, batch_size=None)
 
     def make_loader(self, indices: Iterable[Any], generator: torch.Generator) -> DataLoader[Any]:
         """Return a loader of the microbatches with these `indices`. Its workers get their seeds from `generator`."""
@@ -114,20 +134,27 @@ class ExampleSource:
 
     def summarize(self, indices: list[Any], summarize: Callable[[Any], int]) -> int:
         """Return what `summarize` makes of the examples with these `indices`, under a fixed random augmentation."""
+        order = {"sampler": indices[:1], "batch_size": None} if self.is_collated else {"batch_sampler": [indices]}
+        [result] = self._load_aside(summarize, **order)
+        return int(result)
+
+    def _load_aside(self, collate: Callable[[Any], Any], **order: Any) -> list[Any]:
         # If the loader has workers, its dataset may open files that this process must not share with them.
         options = self.options | {"num_workers": min(1, self.options["num_workers"]), "persistent_workers": False}
         options |= {"worker_init_fn": partial(_start_seeded_worker, options["worker_init_fn"]), "pin_memory": False}
-        options |= {"sampler": indices[:1], "batch_size": None} if self.is_collated else {"batch_sampler": [indices]}
-        options |= {"collate_fn": summarize, "generator": torch.Generator()}
-        results = iter(DataLoader(self.dataset, **options))
+        options |= {"collate_fn": collate, "generator": torch.Generator()}
+        results = iter(DataLoader(self.dataset, **options, **order))
         with private_generators(0):
-            [result] = results
-        return int(result)
+            return list(results)
 
     def close(self) -> None:
         """Give the samplers their own seeds back."""
         for entry in (*self._seeds, *self._epochs):
             setattr(*entry)
+
+
+def _keep(example: Any) -> Any:
+    return example
 
 
 def _start_seeded_worker(start: Callable[[int], None] | None, number: int) -> None:

@@ -3,23 +3,35 @@
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import nn
 
 from anabranch.errors import UsageError
+from anabranch.integrations.feed import accelerate
+from anabranch.integrations.feed.backward import watching_backward
 from anabranch.integrations.feed.base import Feed
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.gradient_weight import GradientWeight
 from anabranch.integrations.feed.job_order import JobOrder
+from anabranch.integrations.feed.loop_losses import LoopLosses, measure_gradients
 from anabranch.integrations.feed.own_order import Shuffler
+from anabranch.integrations.feed.part_check import PartCheck, Trainee
 from anabranch.integrations.feed.part_loader import PartLoader
-from anabranch.integrations.feed.recipe import SEEDS, LossDivisor, Recipe, check_one_microbatch, propose_recipe
+from anabranch.integrations.feed.recipe import (
+    COUNTS_DATA,
+    SEEDS,
+    FirstSite,
+    Recipe,
+    check_one_microbatch,
+    propose_recipe,
+)
+from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_order import SplitOrder
-from anabranch.sites import SiteProcesses, describe_gain, make_definition_error
+from anabranch.integrations.feed.weighing import Count, PartWeights
+from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.formatting import format_count
@@ -28,6 +40,7 @@ from anabranch.utils.status import announce
 
 _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
 _REPORT_SECONDS = 60.0
+_MAX_DROPPED = 10  # steps in a row. After those, the gradients are not finite because training has diverged.
 
 
 class SplitFeed(Feed):
@@ -35,24 +48,50 @@ class SplitFeed(Feed):
 
     It alone weights the gradients of `module`, and tells the job whether a part is spare. It lasts until `close`.
 
+    Args:
+        sites: The sites.
+        processes: The processes of this one.
+        module: The model.
+        declared: The script's `loss_reduction`, if it has named one.
+        examples: The size of the site's data, if the script has named that.
+        is_weighted: Whether the sites count by those sizes even if they seem to have the same data.
+
     Attributes:
         processes: The processes of this site.
         share: The site's part of each batch, in the recipe's groups.
         state: The recipe, as the strategy's state has it for checkpoints and newcomers. It is zero until it is known.
         recipe: The job's recipe, once the loop has named its loader.
-        loss_divisor: That of the first site's framework, once the loop has named its loader, or else 0.
+        first: The first site of a job of trainers, from then on too.
+        weights: The owner of the gradients' weights.
     """
 
-    def __init__(self, sites: ElasticGroup | None, processes: SiteProcesses | None, module: nn.Module) -> None:
+    def __init__(
+        self,
+        sites: ElasticGroup | None,
+        processes: SiteProcesses | None,
+        module: nn.Module,
+        declared: str | None = None,
+        examples: int | None = None,
+        *,
+        is_weighted: bool = False,
+    ) -> None:
         super().__init__(sites)
         self._module = module
         self._undo = ExitStack()
-        self._weight = GradientWeight(module, self._undo)
+        self._declared = declared
+        self._examples = examples
+        self._is_weighted = is_weighted
         self.processes = processes or SiteProcesses()
+        self.weights = PartWeights(module, self.processes, self._undo)
+        self._losses: LoopLosses | None = None  # of a user's own loop
+        self._check: PartCheck | None = None  # of a trainer
+        self._gpus = 1
+        self._dropped = 0
+        self._warnings = set[str]()
         self.share = BatchShare(0, 1)
         self.state = torch.zeros(1, 1, len(Recipe._fields), dtype=torch.int64, device="cpu")
         self.recipe: Recipe | None = None
-        self.loss_divisor = 0
+        self.first: FirstSite | None = None
         self._seed = zlib.crc32(sites.membership.name.encode()) if sites else 0
         self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
@@ -86,8 +125,18 @@ class SplitFeed(Feed):
             return SplitOrder(loader, self.open_further(source, number), self._begin_part)
         parts = self.open(source, proposal)
         check_one_microbatch(proposal, parts.order.recipe)
+        self._watch_losses(loader, parts.order.recipe)
         self._unused_parts = 0
         return SplitOrder(loader, parts, self._begin_part)
+
+    def _watch_losses(self, loader: Any, recipe: Recipe) -> None:
+        losses = LoopLosses(self._module, self.weights, self._declared, self._warn)
+        losses.sum_scale = self.processes.size * recipe.microbatch / recipe.batch
+        losses.has_several = recipe.batch > recipe.microbatch
+        losses.accumulation = accelerate.get_accumulation(loader)
+        self._losses = losses
+        if self._sites:
+            self._undo.enter_context(watching_backward(losses.watch))
 
     def make_shufflers(
         self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
@@ -96,11 +145,17 @@ class SplitFeed(Feed):
         return []
 
     def open(
-        self, source: ExampleSource, proposal: Recipe, limit: int | None = None, divisor: LossDivisor | None = None
+        self,
+        source: ExampleSource,
+        proposal: Recipe,
+        limit: int | None = None,
+        own: FirstSite | None = None,
+        stored: FirstSite | None = None,
     ) -> PartLoader:
         """Agree on the recipe, given the site's `proposal`, and return the loader of its part of `source`. Collective.
 
-        A pass takes at most `limit` microbatches of the whole site. With a `divisor`, the sites agree on that too.
+        A pass takes at most `limit` microbatches of the whole site. A trainer that keeps the first site's microbatches
+        describes its `own` site, and passes the first one if its checkpoint has `stored` that.
         """
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal))
@@ -111,22 +166,35 @@ class SplitFeed(Feed):
                 "The sites cannot divide the batches, because this site's processes already read different data. Give "
                 "all of them the whole data, with a DistributedSampler or none, or remove split_batches."
             )
-        proposal = proposal._replace(checksum=order.hash_data())
-        recipe = self._agree(proposal, divisor)
+        own_checksum = order.hash_data()
+        proposal = proposal._replace(checksum=COUNTS_DATA + own_checksum)
+        self._gpus = own.gpus if own else 1
+        recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
         if recipe != proposal:
             order = JobOrder(source, recipe, limit)
+            own_checksum = order.hash_data()
+        counts_data = self._describe_data(source, recipe, own_checksum)
         self._first_microbatch = source.microbatch
         unit = "microbatches" if source.is_collated else "examples"
         text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
         if recipe.batch != proposal.batch:
             text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
-        if recipe != proposal and order.hash_data() != recipe.checksum:
+        if own_checksum != recipe.checksum % SEEDS:
             text += (
                 " This site has other examples than the first, or another order, so each draws its share from its "
                 "own. An epoch then covers only that share of each site's data."
             )
+            text += " Each site counts by the size of its data." if counts_data else ""
         self._say(text)
         return self._make_loader(order)
+
+    def _describe_data(self, source: ExampleSource, recipe: Recipe, checksum: int) -> bool:
+        """Tell the job the size of the site's data, and return whether it counts sites with different data by that."""
+        if not (self._sites and (self._is_weighted or recipe.checksum >= COUNTS_DATA)):
+            return False
+        size = self._examples or find_length(source.dataset) or 1
+        self._sites.describe_data(size, self._seed if self._is_weighted else self.processes.broadcast(checksum)[0])
+        return True
 
     def open_further(self, source: ExampleSource, number: int = 0, limit: int | None = None) -> PartLoader:
         """Like `open`, for a loader that replaces the first, or for another with that `number`."""
@@ -140,26 +208,29 @@ class SplitFeed(Feed):
         return self._make_loader(JobOrder(source, recipe, limit))
 
     def _make_loader(self, order: JobOrder) -> PartLoader:
-        return PartLoader(order, self.share, self.processes, self._seed)
+        first = self.first if order.recipe.group == 1 else None  # GRPO cuts the batches of its loader itself.
+        return PartLoader(order, self.share, self.processes, self._seed, first, self._gpus)
 
-    def _agree(self, proposal: Recipe, divisor: LossDivisor | None) -> Recipe:
+    def _agree(self, proposal: Recipe, first: FirstSite | None, *, is_stored: bool) -> Recipe:
         is_settled = bool(self.state.any())
         values = self.state.flatten().tolist() if is_settled else list(proposal)
-        if divisor:  # It is no part of the state that a newcomer receives, so that one must ask for it.
-            values.append(divisor.value)
-            is_settled &= divisor.is_settled
+        if first:  # It is no part of the state that a newcomer receives, so that one must ask for it.
+            values += list(first)
+            is_settled &= is_stored
         if self._sites:
             values = self._sites.membership.agree_on_recipe(values, is_settled=is_settled)
         size = len(proposal)
-        are_counts = len(values) in (size, size + 1) and all(type(x) is int and 0 <= x < SEEDS for x in values)
+        are_counts = all(type(x) is int and 0 <= x < COUNTS_DATA + SEEDS for x in values)
+        are_counts &= len(values) in (size, size + len(FirstSite._fields))
         if not (are_counts and all(values[: Recipe._fields.index("seed")]) and all(values[size:])):
             raise make_definition_error("its batch is invalid")
         recipe = Recipe(*values[:size])
         self.recipe = recipe
-        self.loss_divisor = values[size] if values[size:] else 1
+        self.first = first and FirstSite(*values[size:])
         self.state.copy_(self.state.new_tensor(recipe))
         self.share.batch = recipe.batch // recipe.group
         self.share.least = recipe.least
+        self.share.unit = recipe.microbatch if values[size:] and recipe.group == 1 else 1
         if self._sites:
             self._sites.divide_again()
         else:
@@ -179,8 +250,8 @@ class SplitFeed(Feed):
         finally:
             self._is_in_part = False
 
-    def begin_step(self) -> None:
-        """Raise a `UsageError` unless the step that now begins has a part of one of the job's batches."""
+    def begin_step(self, *, overflow: bool) -> None:
+        """Complete the gradient of the step that now begins, and count it. It must have a part of the job's batch."""
         if self.recipe is None:
             raise UsageError(
                 "With split_batches, Anabranch must see the loader, but the loop has taken a step without that. Write "
@@ -194,6 +265,43 @@ class SplitFeed(Feed):
                 "This site now has a state with other batches, data or seeds than it began with. Start it again, and "
                 "call any load_state_dict before prepare or batches."
             )
+        if self._sites:
+            self._count_step(self._sites, overflow=overflow)
+
+    def _count_step(self, sites: ElasticGroup, *, overflow: bool) -> None:
+        count: Count | None = None
+        if self._losses:
+            count = self._losses.end_passes(is_exact=sites.is_exact, has_tokens=self._has_tokens)
+        elif not self._has_tokens:
+            count = self.weights.count()
+        if self._check:
+            self._check.review()
+        if not (sites.is_exact or overflow or self.share.fraction == 1) and self._drop_undefined_gradient():
+            count = Count(NO_ITEMS, NO_ITEMS)
+        if count:
+            sites.steps.count_items(count.items, is_total=True)
+            sites.steps.count_terms(count.terms)
+        self._has_tokens = False
+
+    def _drop_undefined_gradient(self) -> bool:
+        """Set a part's gradient to zero if it is not finite, and return whether it was. Collective.
+
+        The optimizer's state would never recover from it, although the whole batch may have a gradient.
+        """
+        parameters = list(self._module.parameters())
+        norm = measure_gradients(parameters)
+        is_undefined = self.processes.any(norm is not None and not norm.isfinite())
+        self._dropped = self._dropped + 1 if is_undefined else 0
+        if not 0 < self._dropped <= _MAX_DROPPED:
+            return False
+        for parameter in parameters:
+            if parameter.grad is not None:
+                parameter.grad.zero_()
+        self._warn(
+            "The gradient of this site's part of a batch was not finite, as if that part had no labels. Such a part "
+            "counts as nothing."
+        )
+        return True
 
     def _check_part_was_read(self) -> None:
         """Refuse or report a step of a user's own loop for which no part of a batch was handed out."""
@@ -219,26 +327,36 @@ class SplitFeed(Feed):
             f"each site trains on the whole batch. {cause}"
         )
 
+    def check_parts(self, trainee: Trainee) -> None:
+        """Let `prepare_part` compare the microbatches of that trainer with their parts, before any is cut."""
+        self._check = PartCheck(self._module, trainee, self.share, self.weights, self.processes, self._declared)
+
+    def prepare_part(self, part: StepPart, loader: PartLoader) -> None:
+        """Make the comparison if it is due before `part`, which comes from `loader`. Collective."""
+        if self._check:
+            with self._sites.membership.activity.doing("compares") if self._sites else nullcontext():
+                self._check.prepare(part, loader)
+
     def count_part(self, part: StepPart) -> None:
         """Let the site's next step count by the items of `part` too, unless that is spare."""
         self.share.is_spare = part.is_spare
+        self.weights.begin_part(part)
         if self._sites:
             self._sites.steps.count_items(part.items)
 
-    def begin_microbatch(self, microbatch: Microbatch, count: int = 1, divisor: int = 1) -> None:
-        """Give the following gradients the weight of `microbatch`.
-
-        It is one of `count`, whose losses a framework may divide by another number, its `divisor`.
-        """
-        self._weight.set(microbatch.weight * divisor / count)
+    def begin_microbatch(self, microbatch: Microbatch, scale: float = 1.0) -> None:
+        """Give the following gradients the weight of `microbatch`, times the `scale` that the framework needs."""
+        self.weights.begin_microbatch(microbatch, scale)
 
     def _begin_part(self, part: StepPart) -> None:
+        assert self._losses is not None
         self.count_part(part)
         self.begin_microbatch(part.microbatches[0])
+        self._losses.begin_part(part)
 
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch, and report a new share."""
-        self._weight.set(1.0)
+        self.weights.end_step()
         self._report_share()
 
     def _report_share(self) -> None:
@@ -252,6 +370,11 @@ class SplitFeed(Feed):
         gain = describe_gain(self._sites.membership.gain.total, is_running=True)
         examples = format_count(self.recipe.batch, "example")
         self._say(f"This site takes {count * self.recipe.group:,} of each {examples}. {gain}".rstrip())
+
+    def _warn(self, text: str) -> None:
+        if self.processes.rank == 0 and text not in self._warnings:
+            self._warnings.add(text)
+            notice(text)
 
     def _say(self, text: str) -> None:
         if self._sites and self.processes.rank == 0:

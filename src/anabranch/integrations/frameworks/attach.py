@@ -83,6 +83,7 @@ def _call_spread(parts: TrainerParts, settings: Settings, job: JoinedTrainer | N
         options |= _find_site_group(options, parts.size, wrappers)
     else:
         if options.pop("split_batches", None):
+            options.pop("loss_reduction", None)
             notice("split_batches has no effect, because this trainer joins no job. Pass join or token_file too.")
         if (group := options.get("process_group")) is not None:
             options["process_group"] = group() if callable(group) else group

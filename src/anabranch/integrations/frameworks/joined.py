@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from anabranch.integrations.feed.own_order import Shuffler
+from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.sites import hash_text
@@ -33,7 +34,7 @@ class JoinedTrainer:
     Attributes:
         steps: The step at which the trainer ends, or 0.
         epoch_steps: The steps between the moments at which all sites end an epoch, or 0.
-        stored_divisor: The `loss_divisor` of a job with split batches, if that checkpoint has it, or 0.
+        stored_first: The first site of a job with split batches, if that checkpoint has it.
     """
 
     def __init__(self, own: Length, header: Mapping[str, Any]) -> None:
@@ -45,7 +46,7 @@ class JoinedTrainer:
         length = self._stored["length"] if self._is_resumed else own
         self.steps = int(length[0])
         self.epoch_steps = int(length[1])
-        self.stored_divisor = int(self._stored.get("loss divisor", 0))
+        self.stored_first = FirstSite(*self._stored["first site"]) if "first site" in self._stored else None
         self._evaluated = -1
         self._has_reported_repeat = False
 
@@ -65,14 +66,32 @@ class JoinedTrainer:
         length = {"own": list(self.own), "length": [self.steps, self.epoch_steps]}
         sites = {"sites": self._progress.describe_sites(), "changed": self._progress.list_changed_parameters()}
         split = self._progress.split
-        divisor = {"loss divisor": split.loss_divisor} if split else {}
-        return length | {"reorders": self._reorders, **sites, **divisor}
+        first = {"first site": list(split.first)} if split and split.first else {}
+        return length | {"reorders": self._reorders, **sites, **first}
+
+    def keep_stored_epochs(self) -> None:
+        """Count a resumed trainer's epochs in the job's steps, because its own batch is not the one that is split."""
+        own = self.own
+        if self._is_resumed or not (self._stored and own.epoch_steps and self._stored["length"][1]):
+            return
+        self._is_resumed = True
+        self.epoch_steps = int(self._stored["length"][1])
+        if own.is_fixed:
+            return
+        stored = Length(*self._stored["own"])
+        steps = math.ceil(own.steps * self.epoch_steps / own.epoch_steps)
+        # A fraction of an epoch has been rounded up in both lengths.
+        change = abs(own.steps * stored.epoch_steps - stored.steps * own.epoch_steps)
+        has_same_epochs = not stored.is_fixed and change < max(own.epoch_steps, stored.epoch_steps)
+        self.steps = int(self._stored["length"][0]) if has_same_epochs else steps
 
     def enter(self, progress: LoopProgress) -> None:
         """Agree on the length, now that the loop with that `progress` has the state for its training. Collective."""
         self._progress = progress
         self._workers = self._progress.workers
         own = self.own
+        if self._is_resumed:
+            self._progress.offer_length(self.steps, self.epoch_steps)
         steps, epoch_steps = self._progress.agree_on_length(self.steps, self.epoch_steps)
         if self._is_resumed:  # A site without a checkpoint may have come first.
             steps, epoch_steps = max((steps, epoch_steps), (self.steps, self.epoch_steps))

@@ -216,7 +216,7 @@ def find_cudnn_parameters(module: nn.Module, parameters: Sequence[nn.Parameter])
 class _SizedShard:
     examples: int
     seed: int = 0
-    share: None = None
+    share: object = None
 
     def __len__(self) -> int:
         return self.examples
@@ -239,7 +239,8 @@ class UserLoopTask(Task):
         share: object = None,
     ) -> None:
         self._get_total = get_total
-        shard = SimpleNamespace(seed=0, share=share) if examples is None else _SizedShard(examples)
+        is_sized = examples is not None or share is not None  # The feed of split batches names the size of its data.
+        shard = _SizedShard(examples or 1, share=share) if is_sized else SimpleNamespace(seed=0, share=None)
         super().__init__(loop, cast(Shard, shard), FixedEpochs(sys.maxsize), restored=restored)
         self.eval_every = 1  # the loop may evaluate after any step
         self._loop = loop

@@ -107,9 +107,9 @@ def list_options(strategy: Any) -> dict[str, object]:
     return options
 
 
-def check_examples(examples: int | None, strategy: Strategy) -> None:
+def check_examples(examples: int | None, strategy: Strategy, *, splits: bool = False) -> None:
     is_weighted = getattr(strategy, "weight_by_examples", False)
-    if examples is None and is_weighted:
+    if examples is None and is_weighted and not splits:
         raise UsageError("weight_by_examples needs the size of this rank's data. Pass examples=len(data) as well.")
     if examples is None:
         return
@@ -119,12 +119,17 @@ def check_examples(examples: int | None, strategy: Strategy) -> None:
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
 
 
-def check_split(split_batches: object, examples: int | None, examples_per_step: int | None) -> None:
+def check_split(split_batches: object, examples_per_step: int | None, loss_reduction: object) -> None:
     if not isinstance(split_batches, bool | None):
         raise UsageError(f"split_batches must be True or False, got {split_batches!r}.")
-    if split_batches and (examples or examples_per_step):
-        name = "examples" if examples else "examples_per_step"
-        raise UsageError(f"With split_batches, each site counts by its share, and not by {name}. Remove one of them.")
+    if split_batches and examples_per_step:
+        raise UsageError(
+            "With split_batches, each site counts by its share, and not by examples_per_step. Remove one of them."
+        )
+    if loss_reduction not in (None, "mean", "sum"):
+        raise UsageError(f'loss_reduction must be "mean" or "sum", got {loss_reduction!r:.80}.')
+    if loss_reduction and not split_batches:
+        raise UsageError("loss_reduction has no effect without split_batches. Pass both or neither.")
 
 
 def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy, *, has_sites: bool = False) -> None:

@@ -218,7 +218,7 @@ class ElasticOptions:
             values = {name: local_values[name] for name in self.plan.choose_options(parsed, 2)} | adopted
             words = [word for name, x in values.items() for word in to_option_arguments(to_standard_name(name), x)]
             strategy = resolve_strategy(shlex.join([str(local_values["strategy"]), *words]), parsed.options, None)
-            check_examples(self.examples, strategy)
+            check_examples(self.examples, strategy, splits=self.split_batches)
         if self.min_replicas is None and job.get("min_replicas", 1) != 1:
             check_site_options(None, job["min_replicas"], None)
             adopted["min_replicas"] = job["min_replicas"]

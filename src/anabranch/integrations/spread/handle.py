@@ -35,7 +35,6 @@ from anabranch.integrations.spread.wrappers import (
 )
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
-from anabranch.optim.flat import is_normalizing
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
@@ -93,6 +92,7 @@ class Spread:
         places: Collection[object] = (),
         split_batches: bool | None = None,
         default_steps: int = 0,
+        loss_reduction: str | None = None,
     ) -> None:
         self.comm = comm
         self.strategy = strategy
@@ -117,7 +117,9 @@ class Spread:
         if split_batches:
             from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
 
-            setup = replace(setup, split=SplitFeed(sites, setup.site_processes, module))
+            is_weighted = bool(getattr(strategy, "weight_by_examples", False))
+            feed = SplitFeed(sites, setup.site_processes, module, loss_reduction, examples, is_weighted=is_weighted)
+            setup = replace(setup, split=feed)
         setup.events.total_steps = steps
         self._setup = setup
         with torch.no_grad():
@@ -138,11 +140,15 @@ class Spread:
             self._undo.enter_context(runner.hooked())
         if setup.split:
             from anabranch.integrations.spread.raised_rates import RaisedRates
+            from anabranch.optim.scaling import is_normalized
 
             self._undo.callback(setup.split.close)
             # These hooks must follow those of the runners.
             rates = RaisedRates(setup.optimizers, lambda: sites.rate_factor if sites else 1.0, self._undo)
             setup.events.after_update = rates.restore
+            if setup.site_loop:
+                flat = self._runners[0].flat
+                setup.site_loop.follow_optimizers(lambda x: is_normalized(flat.parameters[x], setup.optimizers))
         with self._guard():
             torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
             no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
@@ -192,9 +198,12 @@ class Spread:
 
     @property
     def rate_factor(self) -> float:
-        """The factor on the learning rate of Adam and Muon that makes up for that fraction, within each step."""
-        applies = any(map(is_normalizing, self._setup.optimizers))
-        return self._elastic_group.rate_factor if self._elastic_group and applies else 1.0
+        """The factor that makes up for that fraction within each step, if the optimizer normalizes like Adam."""
+        if not self._elastic_group or self._elastic_group.rate_factor == 1:
+            return 1.0
+        from anabranch.optim.scaling import is_normalizing  # Only split batches need it.
+
+        return self._elastic_group.rate_factor if any(map(is_normalizing, self._setup.optimizers)) else 1.0
 
     @property
     def membership_log(self) -> Sequence[Mapping[str, Any]]:

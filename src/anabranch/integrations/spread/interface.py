@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from torch import nn
 from torch.distributed import ProcessGroup, Store
@@ -93,6 +93,7 @@ def spread(
     deadline: float | None = None,
     examples_per_step: int | None = None,
     split_batches: bool | None = None,
+    loss_reduction: Literal["mean", "sum"] | None = None,
     world: World = "auto",
     min_replicas: int | None = None,
     **options: Any,
@@ -141,7 +142,8 @@ def spread(
             diffusers. They are saved in `out` and sent to a site that joins. All workers end with their mean.
         steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
             average once per epoch because `every` is not set. A pass of `Spread.prepare` then has that many steps.
-        examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it.
+        examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it, and with
+            `split_batches` it replaces the size of the loader's data.
         backend: Communication backend: "mpi" or "torch" (torch.distributed). The default, "auto", joins an existing
             process group or the ranks of the launcher. Without either, the loop runs as a single worker.
         allreduce: "ordered" adds in rank order, so that the result is bitwise identical on every backend. "native"
@@ -169,6 +171,8 @@ def spread(
             updates are weighted by it.
         split_batches: Whether the sites divide each batch of `Spread.prepare` or `Spread.batches` by their speeds, so
             that the same steps end sooner. All sites must pass it. By default, each adds a batch of its own.
+        loss_reduction: With `split_batches`, whether the loss is a "mean" or a "sum" over its batch. By default, that
+            is read from its graph, and a trainer also tests it. A loop counts a sum that it scales as a mean.
         world: Deprecated name of `backend`.
         min_replicas: Deprecated name of `min_sites`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
@@ -221,8 +225,8 @@ def spread(
             strategy = choose_site_strategy(store, fixed_sites, deadline, options)
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
         optimizers = unwrap_optimizers(optimizer)
-        check_examples(examples, resolved_strategy)
-        check_split(split_batches, examples, examples_per_step)
+        check_examples(examples, resolved_strategy, splits=bool(split_batches))
+        check_split(split_batches, examples_per_step, loss_reduction)
         if store is not None:
             check_optimizers(optimizers, resolved_strategy, has_sites=True)
         check_module(module)
@@ -337,6 +341,7 @@ def spread(
                 places=places,
                 split_batches=split_batches,
                 default_steps=yielded_steps,
+                loss_reduction=loss_reduction,
             )
             if managed or joined or split_batches:
                 start_managing(replica, managed, joined)

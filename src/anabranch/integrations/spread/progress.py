@@ -186,6 +186,11 @@ class LoopProgress:
         with self._setup.guard():
             return sites.steps.agree_on_length()
 
+    def offer_length(self, steps: int, epoch_steps: int) -> None:
+        """Replace the length that a trainer's site has offered to the others, before they agree."""
+        if sites := self._setup.elastic_group:
+            sites.steps.set_length(steps, epoch_steps, is_offer=True)
+
     def set_length(self, steps: int, epoch_steps: int = 0) -> None:
         """Let training end at the step `steps`, or never for 0. `epoch_steps` is the length of an epoch, or 0."""
         self._is_trainer = True
@@ -281,8 +286,8 @@ class LoopProgress:
         for schedule in self.schedules:
             schedule.follow(self.steps)
 
-    def _begin_step(self) -> None:
-        self.feed.begin_step()
+    def _begin_step(self, overflow: bool) -> None:
+        self.feed.begin_step(overflow=overflow)
         self.take_received()
         self.passes.run_deferred(self.passes.number)
         self.passes.is_behind = False

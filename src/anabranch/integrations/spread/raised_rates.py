@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from anabranch.optim.flat import raising_rates
+from anabranch.optim.scaling import raising_rates
 
 
 class RaisedRates:

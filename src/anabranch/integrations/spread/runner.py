@@ -341,13 +341,16 @@ class Runner:
 
         if sites := self._setup.elastic_group:
             from anabranch.sites import Hooks  # A loop without sites loads none of that package.
+            from anabranch.strategies.multisite.embedding_rows import find_embeddings
 
             hooks = Hooks(
                 save=lambda: self._call_within_wait(events.save) if sites.has_news else None,
                 check_stop=lambda: self._call_within_wait(events.check_stop),
                 should_stop=lambda: events.should_stop(),
             )
-            sites.attach(task, get_roles(task), [p.shape for p in self.flat.parameters], hooks, stepper=self.stepper)
+            shapes = [p.shape for p in self.flat.parameters]
+            embeddings = find_embeddings(self._setup.module, self.flat.parameters)
+            sites.attach(task, get_roles(task), shapes, hooks, stepper=self.stepper, embeddings=embeddings)
         if self.stepper:
             self.stepper.task = task
         self._resume = make_resumable(run)
@@ -478,7 +481,7 @@ class Runner:
         if self.synchronized.is_active:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         check_parameters(self._setup.module, self._optimizers, self._known_ids, has_loaded=self.edits.announced)
-        self._setup.events.before_step()
+        self._setup.events.before_step(overflow)
         if self.stepper:
             self.stepper.adopt_received()
         self._step_kind = self._plan_step()

@@ -18,11 +18,19 @@ class UserSiteLoop(SiteLoop):
         self._received: Mapping[str, Any] = {}
         self._describe: Callable[[], Mapping[str, Any]] = lambda: self._received or {"seed": seed}
         self._read_rates: Callable[[], tuple[float, float]] = super().read_rates
+        self._is_normalized: Callable[[int], bool] = super().is_normalized
 
     def follow(self, describe: Callable[[], Mapping[str, Any]], read_rates: Callable[[], tuple[float, float]]) -> None:
         """Let these functions of the loop's progress answer for the methods of their names."""
         self._describe = describe
         self._read_rates = read_rates
+
+    def follow_optimizers(self, is_normalized: Callable[[int], bool]) -> None:
+        """Let that function of the loop's optimizers answer for the method of its name."""
+        self._is_normalized = is_normalized
+
+    def is_normalized(self, parameter: int) -> bool:
+        return self._is_normalized(parameter)
 
     def describe(self) -> Mapping[str, Any]:
         return self._describe()

@@ -15,12 +15,12 @@ from anabranch.models.copying import copy_module
 from anabranch.models.meta import MetaWeights, batch_for_meta, copy_to_meta, has_meta_weights
 from anabranch.models.meta_kernels import FusedKernels
 from anabranch.models.operation_counter import LayerCount, OperationCounter
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.factors import linear_layers
 from anabranch.objectives.model_loss import call_module, logits_of, loss_of
 from anabranch.simulation.profiles.profile import LayerProfile
 from anabranch.training.inspection.input_types import without_compilation
-from anabranch.training.inspection.model_checks import preserving_module_and_rng
 from anabranch.types import Batch
 from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.torch_compat import tree_leaves
@@ -122,7 +122,7 @@ def _trace_step(module: nn.Module, loss: Loss | None, batch: Batch, saved: bool,
             rows[leaf] += output.numel() // output.shape[-1]
 
     with ExitStack() as stack:
-        for context in (without_compilation(module), preserving_module_and_rng(module), torch.enable_grad()):
+        for context in (without_compilation(module), leaving_no_trace(module), torch.enable_grad()):
             stack.enter_context(context)
         for leaf in module.modules():
             if not list(leaf.children()):

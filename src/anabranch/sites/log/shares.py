@@ -4,21 +4,26 @@ Every site derives the same counts from a committed round, in which each has rep
 for a step. That time is c (k + n), where the fixed part of a step costs as much as k examples. A site learns k when its
 count changes much. Counts follow the examples per second, which over a few rounds makes all steps equally long whatever
 k is. But they change only if the longest step would become clearly shorter, and that depends on k.
+
+If a step accumulates several microbatches, the counts are multiples of those, which is right for any loss. They are
+finer only if that clearly shortens the step, and a site has found that the parts of a microbatch add up.
 """
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from anabranch.sites.log.step_clock import TELLING_CHANGE
 from anabranch.sites.log.verdicts import Arrival
-from anabranch.utils.shares import LEAST_GAIN, count_pieces, divide_by_speeds
+from anabranch.utils.shares import LEAST_GAIN, Parts, count_pieces, divide_by_speeds
 
 _JITTER = 0.5  # over the number of timed steps, this is the further gain that a change needs
 _NO_LOSS = 1.02  # Equal counts learn best, so they may take this much longer.
 _CLEAR_IMBALANCE = 1.5  # A change of speed may have spoiled k, so it cannot excuse such a difference.
+_WHOLE_COST = 1.1  # Whole microbatches may take this much longer than finer shares.
 _SHORT_STEP_SECONDS = 0.1  # Nearly all of such a step may be fixed, and it costs little to find out.
 
 
@@ -49,18 +54,80 @@ def predict_balanced_step(batch: float, costs: Sequence[StepCost]) -> float:
     return (batch + sum(cost.fixed for cost in costs)) / sum(1 / cost.seconds for cost in costs)
 
 
-def divide_equally(batch: int, sites: Sequence[str], least: int = 1) -> dict[str, int]:
+class Division(NamedTuple):
+    """The examples that each site takes, and what the sites know of the parts of a microbatch.
+
+    Attributes:
+        counts: The examples, by site.
+        parts: The highest value that any site has found.
+        wants_parts: Whether the sites should find out, because a site needs that or finer shares would save time.
+    """
+
+    counts: dict[str, int]
+    parts: Parts = Parts.UNKNOWN
+    wants_parts: bool = False
+
+
+def plan_division(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, microbatch: int = 1) -> Division:
+    """Return the division of a `batch` that consists of microbatches of that size. See `divide_batch`.
+
+    Example:
+        >>> arrivals = {site: Arrival(0, 0, 1) for site in ("east", "west")}
+        >>> plan_division(12, arrivals, microbatch=4).counts
+        {'east': 8, 'west': 4}
+        >>> plan_division(12, arrivals | {"east": Arrival(0, 0, 1, parts=Parts.EVEN)}, microbatch=4).counts
+        {'east': 6, 'west': 6}
+    """
+    if not (batch and arrivals):
+        return Division({})
+    known = [Parts(int(x.parts)) if x.parts in set(Parts) else Parts.DIFFERENT for x in arrivals.values()]
+    parts = max(known)
+    unit = microbatch if microbatch < batch and batch % microbatch == 0 else 1
+    is_finer_faster = unit > 1 and _is_finer_faster(batch, arrivals, least, unit)
+    counts = divide_batch(batch, arrivals, least, 1 if is_finer_faster and parts.may_be_apart else unit)
+    return Division(counts, parts, is_finer_faster or Parts.WANTED in known)
+
+
+def _is_finer_faster(batch: int, arrivals: Mapping[str, Arrival], least: int, unit: int) -> bool:
+    """Return whether shares that are not multiples of `unit` would clearly shorten the longest step."""
+    costs = fit_costs(arrivals)
+    is_finer = any(arrival.batch % unit for arrival in arrivals.values())
+    speeds = _estimate_speeds(arrivals, costs)
+    if costs.keys() != speeds.keys():
+        if is_finer:
+            return True
+        costs = {site: StepCost(1 / speed, 0.0) for site, speed in speeds.items()}
+    whole, finer = (_predict_longest(costs, _divide(batch, speeds, least, x)) for x in (unit, 1))
+    fewest = min(arrival.timed_steps or math.inf for arrival in arrivals.values())
+    return whole > (LEAST_GAIN if is_finer else _WHOLE_COST + _JITTER / fewest) * finer
+
+
+def _estimate_speeds(arrivals: Mapping[str, Arrival], timed: Collection[str]) -> dict[str, float]:
+    """Return the examples per second of all sites, of which only some have `timed` their present count."""
+    seconds = {site: arrivals[site].step_seconds for site in timed}
+    # A site that has not measured its present count probably got that count to be as fast as the others.
+    typical = statistics.fmean(seconds.values()) if seconds else 1.0
+    known = {site: int(x.batch) / seconds.get(site, typical) for site, x in arrivals.items() if x.batch >= 1}
+    return {site: known.get(site) or statistics.fmean(known.values() or [1.0]) for site in arrivals}
+
+
+def _predict_longest(costs: Mapping[str, StepCost], counts: Mapping[str, int]) -> float:
+    return max(cost.predict(counts[site]) for site, cost in costs.items())
+
+
+def divide_equally(batch: int, sites: Sequence[str], least: int = 1, unit: int = 1) -> dict[str, int]:
     """Return the examples of each of the `sites`, whose speeds are not known. See `divide_batch`."""
-    return _divide(batch, dict.fromkeys(sites, 1.0), least)
+    return _divide(batch, dict.fromkeys(sites, 1.0), least, unit)
 
 
-def divide_batch(batch: int, arrivals: Mapping[str, Arrival], least: int = 1) -> dict[str, int]:
+def divide_batch(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, unit: int = 1) -> dict[str, int]:
     """Return the examples that each site takes in a step after a round.
 
     Args:
         batch: The examples of all sites together.
         arrivals: Those of the round, by site. A time of 0 is one that the site has yet to measure.
         least: The fewest examples that a site can train on. If the batch is too small, the newest sites get none.
+        unit: A divisor of `batch`, of which each count is a multiple.
 
     Example:
         >>> slow, fast = (Arrival(8, 0, 1, batch=24, step_seconds=seconds) for seconds in (2.0, 1.0))
@@ -70,39 +137,33 @@ def divide_batch(batch: int, arrivals: Mapping[str, Arrival], least: int = 1) ->
     counts = {site: int(arrival.batch) for site, arrival in arrivals.items()}
     costs = fit_costs(arrivals)
     seconds = {site: arrivals[site].step_seconds for site in costs}
-    # A site that has not measured its present count probably got that count to be as fast as the others.
-    typical = statistics.fmean(seconds.values()) if seconds else 1.0
-    known = {site: count / seconds.get(site, typical) for site, count in counts.items() if count > 0}
-    speeds = {site: known.get(site) or statistics.fmean(known.values() or [1.0]) for site in counts}
-    proposal = _divide(batch, speeds, least)
-    is_valid = sum(counts.values()) == batch and all(counts[site] >= 0 for site in counts)
+    speeds = _estimate_speeds(arrivals, costs)
+    proposal = _divide(batch, speeds, least, unit)
+    is_valid = sum(counts.values()) == batch and all(count >= 0 and count % unit == 0 for count in counts.values())
     if not is_valid or any(bool(proposal[site]) != bool(counts[site]) for site in counts):
         return proposal
-    if seconds.keys() != known.keys():
+    if any(count and site not in seconds for site, count in counts.items()):
         return counts
     longest = max(seconds.values())
     if longest > _CLEAR_IMBALANCE * min(seconds.values()):
         costs = {site: StepCost(1 / speeds[site], 0.0) for site in costs}
-
-    def predict(division: Mapping[str, int]) -> float:
-        return max(cost.predict(division[site]) for site, cost in costs.items())
-
-    equal = divide_equally(batch, list(counts), least)
+    predict = partial(_predict_longest, costs)
+    equal = divide_equally(batch, list(counts), least, unit)
     if equal != counts and predict(equal) <= _NO_LOSS * min(longest, predict(proposal)):
         return equal
     fewest = min(arrivals[site].timed_steps or math.inf for site in costs)
     if longest > (LEAST_GAIN + _JITTER / fewest) * predict(proposal):
         return proposal
     if longest < _SHORT_STEP_SECONDS and not any(x.fixed_examples > 0 for x in arrivals.values()):
-        return _make_trial(batch, counts, least)
+        return _make_trial(batch, counts, least, unit)
     return counts
 
 
-def _make_trial(batch: int, counts: dict[str, int], least: int) -> dict[str, int]:
+def _make_trial(batch: int, counts: dict[str, int], least: int, unit: int) -> dict[str, int]:
     """Return `counts` with a much smaller one for the newest site, from which it learns k, if there is such a one."""
     newest = list(counts)[-1]
     speeds = {site: max(count, 1e-9) / (3 if site == newest else 1) for site, count in counts.items()}
-    trial = _divide(batch, speeds, least)
+    trial = _divide(batch, speeds, least, unit)
     return trial if counts[newest] >= TELLING_CHANGE * trial[newest] > 0 else counts
 
 
@@ -112,6 +173,7 @@ def locate_share(counts: Mapping[str, int], site: str) -> range:
     return range(*ends.get(site, (0, 0)))
 
 
-def _divide(batch: int, speeds: Mapping[str, float], least: int) -> dict[str, int]:
-    pieces = count_pieces(batch, len(speeds), least)
-    return dict(zip(speeds, divide_by_speeds(batch, list(speeds.values()), pieces), strict=True))
+def _divide(batch: int, speeds: Mapping[str, float], least: int, unit: int) -> dict[str, int]:
+    units = batch // unit
+    counts = divide_by_speeds(units, list(speeds.values()), count_pieces(units, len(speeds), math.ceil(least / unit)))
+    return {site: unit * count for site, count in zip(speeds, counts, strict=True)}

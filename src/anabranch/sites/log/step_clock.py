@@ -3,6 +3,7 @@
 import statistics
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 TELLING_CHANGE = 1.4
 """The least ratio of two batch sizes whose times tell the fixed part of a step from jitter."""
@@ -17,6 +18,16 @@ _TIMED_STEPS = 31
 _STEPS_OF_ONE_ROUND = 11  # at most, so that a round with an evaluation does not move the median
 
 
+class _Mark(NamedTuple):
+    """The totals of a site at one moment."""
+
+    steps: int
+    skipped: float = 0
+    items: float = 0.0
+    terms: float = 0.0
+    steps_without_terms: int = 0
+
+
 class StepClock:
     """A record of the steps that a site has taken and skipped, and of their times.
 
@@ -29,19 +40,20 @@ class StepClock:
 
     Attributes:
         fixed_examples: The examples that cost as much as the fixed part of a step, or 0 until `time_size` knows that.
-        items: The terms of the losses of all steps, such as tokens, if the owner counts them.
     """
 
     def __init__(self, steps: int, read_time: Callable[[], float], *, is_queued: bool = False) -> None:
         self._read_time = read_time
         self._is_queued = is_queued
         self.fixed_examples = 0.0
-        self.items = 0.0
+        self._items = 0.0
+        self._terms = 0.0
+        self._steps_without_terms = 0
         self._sized_steps = 0  # since the last `resize`
         self._earlier: tuple[int, float] | None = None  # the examples and the seconds of a step before that
-        self._first: tuple[int, float, float] = (steps, 0, 0)
+        self._first = _Mark(steps)
         self._skipped: float = 0
-        self._marks = dict[object, tuple[int, float, float]]()
+        self._marks = dict[object, _Mark]()
         self._durations = deque[float](maxlen=_TIMED_STEPS)
         self._last_seconds = 0.0
         self._queued_steps = 0  # since the last round
@@ -118,18 +130,31 @@ class StepClock:
 
     def forget_rounds(self, steps: int) -> None:
         """Count the work of all later rounds from now, when the site has taken that many `steps`."""
-        self._first = (steps, self._skipped, self.items)
+        self._first = self._make_mark(steps)
         self._marks = {}
 
-    def count_items(self, fragment: object) -> float:
-        """Return the `items` since the last round of `fragment`."""
-        return self.items - self._marks.get(fragment, self._first)[2]
+    def _make_mark(self, steps: int) -> _Mark:
+        return _Mark(steps, self._skipped, self._items, self._terms, self._steps_without_terms)
+
+    def add_items(self, items: float, terms: float | None) -> None:
+        """Count the `items` of a step, and the `terms` of its losses if those are known."""
+        self._items += items
+        if terms is None:
+            self._steps_without_terms += 1
+        else:
+            self._terms += terms
+
+    def count_items(self, fragment: object) -> tuple[float, float]:
+        """Return the items and the terms since the last round of `fragment`. The latter are 0 if a step had none."""
+        mark = self._marks.get(fragment, self._first)
+        has_terms = self._steps_without_terms == mark.steps_without_terms
+        return self._items - mark.items, self._terms - mark.terms if has_terms else 0.0
 
     def end_round(self, fragment: object, steps: int) -> tuple[float, float]:
         """Return the share of the steps since the last round of `fragment` that was taken, and the time of a step."""
-        earlier_steps, earlier_skipped, _ = self._marks.get(fragment, self._first)
-        self._marks[fragment] = (steps, self._skipped, self.items)
-        share = 1 - (self._skipped - earlier_skipped) / max(1, steps - earlier_steps)
+        earlier = self._marks.get(fragment, self._first)
+        self._marks[fragment] = self._make_mark(steps)
+        share = 1 - (self._skipped - earlier.skipped) / max(1, steps - earlier.steps)
         if self._is_queued:
             self._count_queued()
         return share, statistics.median_low(self._durations or [0.0])

@@ -11,6 +11,9 @@ FINISHED = "its training has ended"
 
 DIFFERENT_WEIGHTS = "its common weights differ"
 
+NO_ITEMS = 1e-9
+"""The items of a step without any labels. In an arrival, 0 stands for a site that does not count them."""
+
 _EQUAL = 1e-5  # GPUs compute the same update with other rounding errors each time.
 _TOO_LARGE = 10.0  # times the norm of both the other sites' updates and the earlier ones
 _TOO_LARGE_AT_FIRST = 100.0  # times the norm of the other sites' updates, while no earlier ones are known
@@ -44,7 +47,12 @@ class Arrival(NamedTuple):
     All three are 0 if they are not known.
 
     A user's own loop has the learning rate `inner_rate`, and has begun with `initial_rate`. Otherwise both are 0.
-    With split batches, its losses in the round are means over that many `items`, such as tokens. Otherwise that is 0.
+    With split batches, its steps in the round had that many `items`, which are examples unless its loop names others.
+    Otherwise that is 0. Its losses were divided by that many `terms`, such as labels, or 0 if any of them did not show
+    that. `parts` is the value of `Parts` that it has found.
+
+    In a job that counts sites with different data by the sizes of those, it has `data_size` examples, whose checksum
+    is `data_id`. Otherwise both are 0.
 
     In an exact step, the update `is_gradient`, and `share` is the step's examples over `batch`.
     """
@@ -70,6 +78,10 @@ class Arrival(NamedTuple):
     initial_rate: float = 0.0
     items: float = 0.0
     is_gradient: float = 0.0
+    terms: float = 0.0
+    parts: float = 0.0
+    data_size: float = 0.0
+    data_id: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -96,14 +108,10 @@ class Header(NamedTuple):
 def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[float]:
     """Return each site's weight in the mean of a round, which is 0 if its update is far larger than is plausible.
 
-    Otherwise it is proportional to the examples or tokens behind the update. `earlier_norm` is the result of
-    `remember_norm` after the previous round, or 0 if none is known.
+    Otherwise it is proportional to the examples or tokens behind the update, or to the site's data if the sites split
+    different ones. `earlier_norm` is the result of `remember_norm` after the previous round, or 0 if none is known.
     """
-    # Weights for the size of each site's data already stand for its batches.
-    has_batches = all((arrival.batch or not arrival.share) and arrival.weight <= 1 for arrival in arrivals)
-    examples = [arrival.share * (arrival.batch if has_batches else 1) for arrival in arrivals]
-    if all(arrival.items > 0 or not arrival.share for arrival in arrivals):
-        examples = [arrival.items if arrival.share else 0 for arrival in arrivals]
+    examples = _count_data(arrivals) if has_different_data(arrivals) else _count_work(arrivals)
     if all(arrival.is_gradient for arrival in arrivals):
         return _weigh_gradients(arrivals, examples, earlier_norm)
     most = max(examples, default=0)
@@ -119,6 +127,34 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
             limit = _TOO_LARGE_AT_FIRST * max(typical, floor)
         weights.append(0.0 if arrival.norm > limit else arrival.weight * (examples[index] / most if most else 1))
     return weights
+
+
+def has_different_data(arrivals: Collection[Arrival]) -> bool:
+    """Return whether the sites with these `arrivals` split different data, and so count by the sizes of those."""
+    working = [arrival for arrival in arrivals if arrival.share]
+    return all(arrival.data_size > 0 for arrival in working) and len({arrival.data_id for arrival in working}) > 1
+
+
+def _count_data(arrivals: Sequence[Arrival]) -> list[float]:
+    """Return each site's data as a fraction of the largest, less the steps that it has skipped."""
+    largest = max(arrival.data_size for arrival in arrivals)
+    counts = []
+    for arrival in arrivals:
+        taken = float(arrival.share > 0) if arrival.is_gradient else min(1.0, arrival.share)
+        counts.append(NO_ITEMS if arrival.items == NO_ITEMS else taken * arrival.data_size / largest)
+    return counts
+
+
+def _count_work(arrivals: Sequence[Arrival]) -> list[float]:
+    """Return the work behind each update, in the finest unit that all sites have counted."""
+    working = [arrival for arrival in arrivals if arrival.share]
+    if all(arrival.terms > 0 for arrival in working):
+        return [arrival.terms if arrival.share else 0 for arrival in arrivals]
+    if all(arrival.items > 0 for arrival in working):
+        return [arrival.items if arrival.share else 0 for arrival in arrivals]
+    # Weights for the size of each site's data already stand for its batches.
+    has_batches = all(arrival.batch for arrival in working) and all(arrival.weight <= 1 for arrival in arrivals)
+    return [arrival.share * (arrival.batch if has_batches else 1) for arrival in arrivals]
 
 
 def _weigh_gradients(arrivals: Sequence[Arrival], examples: Sequence[float], earlier_norm: float) -> list[float]:

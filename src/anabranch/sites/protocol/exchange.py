@@ -78,7 +78,7 @@ class Exchanger:
         """Assume nothing about the next round, because the site's state has been replaced."""
         self._next_attempt = ""
         self._weights = list[float]()
-        self._items = 0.0
+        self._counts = (0.0, 0.0)
         self._seconds = (0.0, 0.0)
 
     def add_times(self, proposal: Proposal) -> Proposal:
@@ -127,7 +127,8 @@ class Exchanger:
         now = self._client.system.now()
         self._seconds = (now - ballot.began, now - ballot.ended) if is_typical else (0.0, 0.0)
         self._weights = [*self._weights[-1:], job.last.weights[self._site]]
-        self._items = job.last.arrivals[self._site].items
+        own = job.last.arrivals[self._site]
+        self._counts = (own.items, own.terms)
         self._next_attempt = "" if job.attempt == job.group else job.attempt
 
     def _assume_weight(self, job: Job, arrival: Arrival) -> float:
@@ -141,7 +142,7 @@ class Exchanger:
             expected = job.last.arrivals | {self._site: arrival}
             return weigh_updates(list(expected.values()), 0.0)[list(expected).index(self._site)]
         is_steady = len(set(self._weights)) == 1 and arrival.share == 1 and arrival.weight > 0
-        return self._weights[0] if trains_on and is_steady and arrival.items == self._items else 0.0
+        return self._weights[0] if trains_on and is_steady and (arrival.items, arrival.terms) == self._counts else 0.0
 
 
 def _send_header(mesh: Mesh, own: Header) -> Callable[[], list[Header]]:

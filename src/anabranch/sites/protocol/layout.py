@@ -85,6 +85,13 @@ class Layout:
         starts = [(self._count_before(each.start) - origin, len(each)) for each in overlaps if each]
         return [slice(start, start + length) for start, length in starts]
 
+    def find_held(self, span: range) -> range:
+        """Return the part of `span` that this process holds. `span` must lie within one parameter."""
+        for start, length in zip(self._starts, self._lengths, strict=True):
+            if overlap := range(max(start, span.start), min(start + length, span.stop)):
+                return overlap
+        return range(span.start, span.start)
+
     def find_indices(self, positions: Tensor) -> Tensor:
         """Return the index in this process's flat weights for each of the unsharded `positions`, or -1 for none."""
         if not self._is_sharded:

@@ -42,6 +42,7 @@ from anabranch.sites import (
 from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.strategies.multisite.closing import Closing
 from anabranch.strategies.multisite.contribution import Stepper
+from anabranch.strategies.multisite.embedding_rows import EmbeddingRows
 from anabranch.strategies.multisite.exact_state import ExactState, list_per_weight
 from anabranch.strategies.multisite.interruption import Interruption
 from anabranch.strategies.multisite.job_steps import JobSteps
@@ -108,6 +109,7 @@ class ElasticGroup:
         self.exact = ExactState(membership, steps)
         self._awaits_load = loop.offers_state
         self._chooser: SiteChooser | None = None
+        self._data = (0, 0)  # the size and the checksum that `describe_data` has named
         self.state = state
         self._module = state.module
         self._trains_in_training_mode = False
@@ -132,13 +134,14 @@ class ElasticGroup:
         hooks: Hooks,
         base: str | Tensor | None = None,
         stepper: Stepper | None = None,
+        embeddings: Sequence[int] = (),
     ) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
 
         `roles` are those that its strategy will declare for the saved tensors. `shapes` are those of the parameters in
         the flat weights, before any sharding. `hooks` save the state while the site waits.
         `base` is the trained model from which the state began: its hash, or its flat weights. Default: as before.
-        A user's loop has its own `stepper` for exact steps.
+        A user's loop has its own `stepper` for exact steps. `embeddings` are the indices of their `shapes`.
         """
         self._task = task
         self._chooser = None
@@ -168,6 +171,7 @@ class ElasticGroup:
         layout = Layout(shapes, settings.site, settings.site_rank)
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
+        self._rows = EmbeddingRows(self.membership, layout, shapes, embeddings if share and not is_unknown else ())
         self.exact.begin_task(task, stepper, len(shapes), self._holders_of_buffers, self._spans)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
@@ -198,6 +202,13 @@ class ElasticGroup:
     def follow_chooser(self, chooser: SiteChooser) -> None:
         """Let the rounds of the present task carry the proposals of `chooser`."""
         self._chooser = chooser
+
+    def describe_data(self, size: int, checksum: int) -> None:
+        """Let the site count by the `size` of its data, if the job splits its batches and another's `checksum` differs.
+
+        A `size` of 0 lets it count by its share in any case.
+        """
+        self._data = (size, checksum)
 
     def offer_learning_rate(self, rate: float) -> None:
         """Offer the `rate` for the next round, after which all sites have one `learning_rate`."""
@@ -357,10 +368,12 @@ class ElasticGroup:
         norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
         work = self._kind.describe_work(span, steps)
         inner_rate, initial_rate = self._kind.read_rates()
+        share = self.steps.share
+        data_size, data_id = self._data if share else (0, 0)
         arrival = Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.loop.place.is_last else REGULAR,
-            weight if math.isfinite(square) else 0,
+            (1 if share else weight) if math.isfinite(square) else 0,
             norm,
             model_norm,
             share=work.share,
@@ -376,9 +389,16 @@ class ElasticGroup:
             initial_rate=initial_rate,
             items=work.items,
             is_gradient=float(self.is_exact),
+            terms=work.terms,
+            parts=float(share.parts) if share else 0.0,
+            data_size=data_size,
+            data_id=data_id,
         )
         choice = self._chooser.proposal if self._chooser else None
-        proposal = self._kind.add_to(Proposal(arrival, len(span), sample, exchange, bool(changes), forward, choice))
+        proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, choice)
+        if not self.is_exact:
+            proposal = self._rows.add_to(proposal, x, span, self.rate_factor, self.loop.is_normalized)
+        proposal = self._kind.add_to(proposal)
         if span.start == 0:  # once in a period
             proposal = self.statistics.add_to(proposal, self._holders_of_buffers)
         stage()
@@ -397,6 +417,7 @@ class ElasticGroup:
         last = self.membership.last
         result = self.statistics.take_from(result)
         result, is_skipped = self._kind.take_from(result, last) if last else (result, False)
+        result = self._rows.take_from(result)
         if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
         if self._left_out > _MAX_LEFT_OUT:
@@ -408,13 +429,14 @@ class ElasticGroup:
         return result, 0.0 if is_skipped else weight
 
     def end_mean(self, mean: Tensor, span: range) -> None:
-        """Note the `mean` update of the weights in `span`, whose round has just finished. Collective."""
+        """Note and complete the `mean` update of the weights in `span`, whose round has just finished. Collective."""
         last = self.membership.last
         # One site agrees with itself, whatever the noise is.
         if last and last.splits and not last.is_exact and sum(map(bool, last.weights.values())) > 1:
             [square] = self._add_over_shards((norm := compute_norm(mean)) * norm)
             squares = sum(weight * last.arrivals[site].norm ** 2 for site, weight in last.weights.items() if weight)
             self._factor.add_round(squares / sum(last.weights.values()), square, len(span) / self._spans[-1].stop)
+        self._rows.merge(mean, span)
         # A checkpoint or a newcomer may end a round early at one site, which then waits for the merge.
         if self.interruption.is_synchronizing:
             self.follow_commit()

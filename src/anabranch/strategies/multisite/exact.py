@@ -57,7 +57,9 @@ class TaskStepper:
         self._loss, gradient = objective.gradient(batch)
         if self._counted:
             steps.count_items(self._counted.count(batch))
-        return Contribution(gradient, StepNotes(objective.unused() or ()), is_counted=True, examples=len(batch))
+        share = steps.share
+        examples = len(share.positions) if share and share.has_microbatches else len(batch)  # Those count equally.
+        return Contribution(gradient, StepNotes(objective.unused() or ()), is_counted=True, examples=examples)
 
     def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
         if mean is None:

@@ -1,12 +1,14 @@
 """The steps of a job, as one site counts them: how many there are, which it has taken, and which it must skip."""
 
-from collections.abc import Callable
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from anabranch.sites import Commit, Membership, StepClock, divide_batch, divide_equally, locate_share
+from anabranch.sites import REGULAR, Arrival, Commit, Membership, StepClock, locate_share, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.shares import Parts
 
 _LEAST_ITEMS = 1e-3  # In an arrival, 0 stands for a site that counts none.
+_UNTIMED = Arrival(0, REGULAR, 1)
 
 
 class Work(NamedTuple):
@@ -18,7 +20,8 @@ class Work(NamedTuple):
         step_seconds: The median time of its recent steps.
         timed_steps: The number of those, or 0 if it is not known.
         fixed_examples: The examples that cost as much as the fixed part of a step, or 0 if that is not known.
-        items: The terms of its losses in those steps, such as tokens, or 0 if it counts by its examples.
+        items: The examples or tokens of those steps, or 0 if it does not count them.
+        terms: The denominators of their losses, or 0 if any is not known.
     """
 
     share: float
@@ -27,6 +30,7 @@ class Work(NamedTuple):
     timed_steps: int = 0
     fixed_examples: float = 0.0
     items: float = 0.0
+    terms: float = 0.0
 
 
 class JobSteps:
@@ -53,7 +57,7 @@ class JobSteps:
         self.length = 0
         self._membership = membership
         self.skips_idle = skips_idle
-        self._divide: Callable[[BatchShare], dict[str, int]] = lambda _: {}
+        self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow
         self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
 
@@ -91,6 +95,7 @@ class JobSteps:
         self._offset = offset
         self.is_exact = False
         self._step_items: float | None = None
+        self._step_terms: float | None = None
         self._due_step = 0
         self._polled_step = steps
         self._clock = StepClock(steps, membership.read_work_time, is_queued=is_queued)
@@ -120,11 +125,11 @@ class JobSteps:
         if not self.share:
             return
         if not job or due_job_step:
-            self._divide = lambda _: {}
+            self._arrivals = {}
         elif job.last and job.last.arrivals.keys() & set(job.members):
             self._divide_after(job.last)
         else:  # The job begins or resumes, and no round has these sites.
-            self._divide = lambda share: divide_equally(share.batch, job.members, share.least)
+            self._arrivals = dict.fromkeys(job.members, _UNTIMED)
         self.divide_again()
 
     def divide_again(self) -> None:
@@ -136,10 +141,12 @@ class JobSteps:
     def count(self, steps: int, *, is_skipped: bool = False) -> None:
         """Count the step with which the task has reached `steps`, and show it to the other sites. Collective."""
         if self._step_items is not None:
-            self._clock.items += max(self._step_items, _LEAST_ITEMS)
+            terms = None if self._step_terms is None else max(self._step_terms, _LEAST_ITEMS)
+            self._clock.add_items(max(self._step_items, _LEAST_ITEMS), terms)
         seconds = self._clock.count_step(is_skipped=is_skipped, fraction=self.share.fraction if self.share else 1)
         self._membership.report_step(self.to_job_step(steps), seconds)
         self._step_items = None
+        self._step_terms = None
         if self.is_exact:
             self._clock.forget_rounds(steps)
         if not is_skipped:
@@ -151,6 +158,10 @@ class JobSteps:
         A count that `is_total` replaces the earlier ones of this step.
         """
         self._step_items = items if is_total else items + (self._step_items or 0)
+
+    def count_terms(self, terms: float | None) -> None:
+        """Note the denominator of the present step's loss. It replaces the items if all sites know theirs."""
+        self._step_terms = terms
 
     def poll(self, steps: int) -> None:
         """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
@@ -187,7 +198,7 @@ class JobSteps:
 
     def end_round(self, fragment: object, steps: int) -> Work:
         """Return the work since the last round of `fragment`, whose next round begins after `steps` steps."""
-        items = self._clock.count_items(fragment)
+        items, terms = self._clock.count_items(fragment)
         share, step_seconds = self._clock.end_round(fragment, steps)
         if not self.share:
             return Work(share, self.batch, step_seconds)
@@ -196,7 +207,7 @@ class JobSteps:
             return Work(0.0, 0, 0.0)
         seconds, timed_steps = self._clock.time_size(count)
         share = round(share / self.share.fraction, 6)
-        return Work(share, count, seconds, timed_steps, self._clock.fixed_examples, items)
+        return Work(share, count, seconds, timed_steps, self._clock.fixed_examples, items, terms)
 
     def describe_step(self, steps: int, examples: int, *, is_counted: bool) -> Work:
         """Return the work of the exact step that follows `steps` steps, on some `examples`, or 0 for the usual ones."""
@@ -204,8 +215,9 @@ class JobSteps:
         items = self._step_items
         batch = work.batch if self.share else work.batch or round(items or 0)
         if not is_counted or items == 0:
-            return work._replace(share=0.0, batch=batch, items=0.0)
-        return work._replace(share=examples / batch if examples else 1.0, batch=batch, items=items or 0.0)
+            return work._replace(share=0.0, batch=batch, items=0.0, terms=0.0)
+        share = examples / batch if examples else 1.0
+        return work._replace(share=share, batch=batch, items=items or 0.0, terms=self._step_terms or 0.0)
 
     def follow_commit(self, commit: Commit | None) -> None:
         """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.
@@ -218,33 +230,37 @@ class JobSteps:
             self._move_share(*self._locate_share())
 
     def _divide_after(self, commit: Commit | None) -> None:
-        site = self._membership.settings.site
-        if commit:
-            self._divide = lambda share: divide_batch(share.batch, commit.arrivals, share.least)
-        else:
-            self._divide = lambda share: {site: share.batch}
+        self._arrivals = commit.arrivals if commit else {self._membership.settings.site: _UNTIMED}
 
-    def _locate_share(self) -> tuple[int, int, int, int]:
-        """Return the start and the stop of the site's positions, and its place among the sites."""
-        assert self.share is not None
+    def _locate_share(self) -> tuple[int, ...]:
+        """Return the arguments of `_move_share`, as numbers that the site's processes can share."""
+        share = self.share
+        assert share is not None
         site = self._membership.settings.site
-        counts = self._divide(self.share) if self.share.batch else {}
+        counts, parts, wants_parts = plan_division(share.batch, self._arrivals, share.least, share.unit)
         positions = locate_share(counts, site)
         active = [each for each, count in counts.items() if count]
-        return positions.start, positions.stop, active.index(site) if positions else 0, len(active)
+        before = active.index(site) if positions else 0
+        is_whole = all(count % share.unit == 0 for count in counts.values())
+        return positions.start, positions.stop, before, len(active), is_whole, parts, wants_parts
 
     def _begin_to_split(self, splits: object) -> None:
         if splits:
             self._splits = True
             self.share = self._offered_share
 
-    def _move_share(self, start: int, stop: int, before: int, sites: int) -> None:
+    def _move_share(
+        self, start: int, stop: int, before: int, sites: int, is_whole: int, parts: int, wants_parts: int
+    ) -> None:
         assert self.share is not None
         positions = range(start, stop)
         if len(positions) != len(self.share.positions):
             self._clock.resize(len(self.share.positions))
         self.share.positions = positions
         self.share.place = (before, sites)
+        self.share.is_whole = bool(is_whole)
+        self.share.job_parts = Parts(parts)
+        self.share.wants_parts = bool(wants_parts)
 
     def forget_fragments(self) -> None:
         """Note that the following rounds divide the weights in another way."""

@@ -49,6 +49,10 @@ class SiteLoop:
     def receive(self, description: Mapping[str, Any]) -> None:
         """Take such a `description` from the site whose state this one has received."""
 
+    def is_normalized(self, parameter: int) -> bool:  # noqa: ARG002
+        """Return whether the steps of the parameter with that index are independent of its gradient's scale."""
+        return False
+
     def read_rates(self) -> tuple[float, float]:
         """Return the present and the initial learning rate, or zeros if the sites need not compare them."""
         return 0.0, 0.0

@@ -25,6 +25,7 @@ from anabranch.sites import (
     Relay,
     get_name,
     get_size,
+    has_different_data,
     make_definition_error,
     parse_choice,
 )
@@ -214,6 +215,7 @@ class Tuner(Chooser):
         self._said: Choice | None = None
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
         self._has_warned = False
+        self._has_warned_of_data = False
         self._reason = _SLOW_LINK
         sites.follow_chooser(self)
 
@@ -245,10 +247,22 @@ class Tuner(Chooser):
             proposal = None
             if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
                 announce(f"After step {commit.step:,}, the sites change from exact to local steps, {self._reason}.")
+        self._warn_of_different_data()
         self.proposal = _to_text(proposal) if proposal else self.text or None
         is_settled = self.text and self._review.has_chosen and proposal in (None, self.choice)
         if is_settled and sites.membership.processes.rank == 0:
             self._report(commit)
+
+    def _warn_of_different_data(self) -> None:
+        if self._has_warned_of_data or self.choice.is_exact or not self._review.conditions.has_different_data:
+            return
+        self._has_warned_of_data = True
+        if self._sites.membership.processes.rank == 0:
+            notice(
+                "The sites have different data and take local steps. If their data differ in kind, as with other "
+                "classes, their updates pull apart and the result is worse than on the pooled data. To avoid that, "
+                f"give all sites the same data, or take exact steps with {flag('strategy', 'allreduce')}."
+            )
 
     def _adopt(self, text: str) -> None:
         """Put the choice in `text` in force, or for "" the local steps that measure a link."""
@@ -282,7 +296,9 @@ class Tuner(Chooser):
         conditions = self._review.conditions._replace(
             steps=self._task.total_steps, is_split=commit.splits is not False if is_exact else bool(commit.splits)
         )
-        self._review.conditions = conditions._replace(may_be_exact=is_exact)
+        self._review.conditions = conditions._replace(
+            may_be_exact=is_exact, has_different_data=has_different_data(commit.arrivals.values())
+        )
         if is_exact and not conditions.must_be_exact:
             if DIFFERENT_WEIGHTS in commit.dropped.values():
                 self._reason = "because the same gradients have given them different weights"

@@ -22,6 +22,7 @@ from anabranch.data.wrapped_rows import (
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
+from anabranch.utils.notices import notice
 from anabranch.utils.plain_values import to_plain
 
 if TYPE_CHECKING:
@@ -256,12 +257,14 @@ class Shard:
         """Yield this site's part of each batch. Reading ahead begins again whenever that part has moved."""
         done = 0
         while done < len(indices):
-            positions, first = share.positions, done
+            positions, first = (share.positions, share.is_whole), done
+            if warning := share.take_warning():
+                notice(warning)
             for batch in self.read_batches(source, [share.select(index) for index in indices[done : done + _AHEAD]]):
                 share.is_spare = not share.locate(len(indices[done]))
                 yield batch
                 done += 1
-                if share.positions != positions:
+                if (share.positions, share.is_whole) != positions:
                     break
             if done == first:  # The source has ended early.
                 return

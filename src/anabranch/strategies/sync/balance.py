@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data import sharding
 from anabranch.data.wrapped_rows import get_epoch_rows, has_computed_order
 from anabranch.errors import UsageError, flag
@@ -26,7 +26,7 @@ from anabranch.strategies.runtime.shard import StepMap
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.types import Batch
-from anabranch.utils.shares import LEAST_GAIN, count_pieces, divide_by_speeds
+from anabranch.utils.shares import LEAST_GAIN, Parts, count_pieces, divide_by_speeds
 
 _FIRST_COMPARISONS = (4, 8, 16)
 _COMPARISON_STEPS = 32
@@ -59,7 +59,7 @@ class LoadBalancer:
         task.keep("parts", self._fractions, scope="replicated")
         self._round = torch.zeros(2, dtype=torch.float64)  # local and global examples since the last `weight` call
         task.keep("round", self._round)
-        self._seconds, self._examples = 0.0, 0
+        self._seconds, self._examples = 0.0, 0.0
         self._step_examples = 0  # examples in the current step, over all ranks
         self.rate_factor: float | None = None
         if self._share:
@@ -67,7 +67,7 @@ class LoadBalancer:
             self._timing = torch.zeros(2, dtype=torch.float64)  # seconds and examples, as comparisons span epochs
             task.keep("rate factor of workers", self._factor.state, scope="replicated")
             task.keep("timing", self._timing)
-            self._move_share(self._share)
+            self.connect(comm)
 
     @classmethod
     def create(cls, task: Task, comm: Communicator, *, is_requested: bool) -> "LoadBalancer | None":
@@ -79,8 +79,12 @@ class LoadBalancer:
     def connect(self, comm: Communicator) -> None:
         """Divide the batches among the ranks of `comm` from now on."""
         self._comm = comm
-        if self._share:
-            self._move_share(self._share)
+        if share := self._share:
+            if share.unit > 1:
+                parts = torch.tensor([int(share.parts)], device="cpu")
+                get_untimed(comm).allreduce(parts, "max")
+                share.job_parts = Parts(int(parts))
+            self._move_share(share)
 
     def batches(self, own: Iterator[Batch] | None = None) -> Iterator[Batch]:
         """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed.
@@ -119,12 +123,12 @@ class LoadBalancer:
         """Time the computation of `batch` inside the context, to measure this rank's speed."""
         began = self._comm.clock()
         yield
-        examples = len(batch)
+        examples: float = len(batch)
         if self._share:
             if (weights := self._task.objective.weights).is_cuda:  # The host has only queued the work.
                 torch.cuda.current_stream(weights.device).synchronize()
             self._timing += self._timing.new_tensor([self._comm.clock() - began, examples])
-            examples = len(self._share.locate(self._step_examples))  # A rank without a part repeats another's example.
+            examples = self._share.weigh(self._step_examples)  # A rank without a part repeats another's example.
         else:
             self._seconds += self._comm.clock() - began
             self._examples += examples
@@ -194,12 +198,16 @@ class LoadBalancer:
                 f"A batch of {share.batch:,} is too small for {len(fractions):,} parts of at least {share.least:,}. "
                 f"Use a {flag('batch_size')} of {len(fractions) * share.least:,} or more, or fewer workers or sites."
             )
+        microbatches = share.batch // share.unit
+        if share.job_parts is Parts.DIFFERENT and microbatches >= len(fractions):
+            return [share.unit * count for count in divide_by_speeds(microbatches, fractions.tolist())]
         return divide_by_speeds(share.batch, fractions.tolist(), pieces)
 
     def _move_share(self, share: BatchShare) -> None:
         counts = self._count(share, self._fractions)
         start = sum(counts[: self._comm.rank])
         share.positions = range(start, start + counts[self._comm.rank])
+        share.is_whole = all(count % share.unit == 0 for count in counts)
         self.rate_factor = self._factor.compute(share.fraction)
 
 

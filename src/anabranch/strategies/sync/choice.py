@@ -63,6 +63,9 @@ _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some 
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
+# Sites with different data keep exact steps while a round takes at most these seconds, or as long as this many steps.
+_BEARABLE_SECONDS = 0.5
+_BEARABLE_STEPS = 4
 _MIN_ROUNDS = 4
 _FITTED_STEPS = 240
 _FADING_STEPS = 8  # in which training makes up for the error of one merge
@@ -142,6 +145,7 @@ class Conditions(NamedTuple):
         work_scale: The measured processor time of a round, over the one that is assumed for a typical machine.
         may_be_exact: Whether the sites have the same weights and optimizer state, as exact steps need.
         must_be_exact: Whether the optimizer cannot take local steps.
+        has_different_data: Whether the sites split different data, on which local steps may pull apart.
     """
 
     weights: int
@@ -158,6 +162,7 @@ class Conditions(NamedTuple):
     work_scale: float = 1.0
     may_be_exact: bool = False
     must_be_exact: bool = False
+    has_different_data: bool = False
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -171,7 +176,8 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
     """
     given = given or {}
     shared = conditions._replace(sites=max(2, conditions.sites))
-    best = max(_iter_candidates(shared, given), key=lambda choice: predict_speed_up(shared, choice))
+    candidates = _list_bearable(shared, given) or _iter_candidates(shared, given)
+    best = max(candidates, key=lambda choice: predict_speed_up(shared, choice))
     if best.is_exact:
         return best
     sites = 1 if conditions.is_split else conditions.sites
@@ -185,6 +191,14 @@ def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]
         return choices
     is_allowed = conditions.may_be_exact and conditions.is_split and given.keys() <= {"compress"}
     return [each for each in choices if is_allowed and _count_bytes_per_value(each.compress) >= 0.5]
+
+
+def _list_bearable(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
+    """Return the exact steps that sites with different data should keep, although local ones would be faster."""
+    if not conditions.has_different_data:
+        return []
+    longest = conditions.step_seconds + max(_BEARABLE_SECONDS, _BEARABLE_STEPS * conditions.step_seconds)
+    return [each for each in list_exact(conditions, given) if predict_step_seconds(conditions, each) <= longest]
 
 
 def guess_link(conditions: Conditions, round_trip: float) -> Conditions:

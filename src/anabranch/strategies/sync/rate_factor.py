@@ -1,8 +1,9 @@
 """The factor on the inner learning rate of a site or worker that trains on a part of each batch.
 
-Adam and Muon normalize their steps. If noise dominates the gradients, a site with the share s of the batch therefore
-moves only √s times as far in the useful direction as the whole batch would. If the signal dominates, as at the start,
-it moves just as far. The sites' updates Δ show which holds. With means that are weighted like those updates:
+Optimizers such as Adam normalize their steps, which `optim/scaling.py` measures. If noise dominates the gradients, a
+site with the share s of the batch therefore moves only √s times as far in the useful direction as the whole batch
+would. If the signal dominates, as at the start, it moves just as far. The sites' updates Δ show which holds. With means
+that are weighted like those updates:
 
     r = mean(‖Δ‖²) / ‖mean(Δ)‖²        both as moving averages over the rounds
     factor = min(r, 1 / √s, 2)         1 before the first round

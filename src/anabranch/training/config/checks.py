@@ -379,8 +379,8 @@ def find_split_conflict(config: Config) -> str:
     """Return why the sites or the workers of `config` cannot divide each batch and what to do, or "" if they can."""
     split = flag("split_batches")
     parallel = config.parallel
-    if config["weight_by_examples"]:
-        return f"{split} already weights each update by its examples. Remove {flag('weight_by_examples')}."
+    if config["weight_by_examples"] and parallel.join is None:
+        return f"With {split}, all workers have the same data. Remove {flag('weight_by_examples')}."
     if config.training.penalty:
         return (
             f"{flag('penalty')} is divided by the size of a local batch, which {split} changes. Use "

@@ -24,10 +24,11 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.lazy.torch_datasets import STREAM_SCAN_LENGTH
 from anabranch.data.tensors import tensor_to_device
 from anabranch.errors import DataError
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.label_counts import LabelCounter, is_labeled
 from anabranch.objectives.model_loss import IGNORED_LABEL, call_module
-from anabranch.training.inspection.model_checks import preserving_module_and_rng, run_trial_forward
+from anabranch.training.inspection.model_checks import run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
@@ -268,12 +269,12 @@ class _Probe:
         """Return the loss of `batch` with other `labels`, or None if user code raises. Nothing is changed."""
         module, loss = self._module, self._loss
         function = getattr(loss, "function", None) or loss
-        with suppress(Exception), preserving_module_and_rng(module):
+        with suppress(Exception), leaving_no_trace(module):
             if not module.training:
                 module.train()
             forward = partial(call_module, module, loss=loss)
             output = run_trial_forward(module, replace(batch, y=labels.clone()), forward=forward)
-            with preserving_module_and_rng(function if isinstance(function, nn.Module) else nn.Module()):
+            with leaving_no_trace(function if isinstance(function, nn.Module) else nn.Module()):
                 return float(loss(output, tensor_to_device(labels.clone(), self._parameter.device)).detach())
         return None
 

@@ -1,7 +1,7 @@
 """Checks that a user-defined module can be trained on a dataset, using trial passes that leave the module unchanged."""
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -16,8 +16,9 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import flat_parameters
 from anabranch.models.meta import MetaWeights, batch_for_meta
-from anabranch.models.modes import find_recurrent_layers, fixed_noise, packing_weights
+from anabranch.models.modes import find_recurrent_layers, packing_weights
 from anabranch.models.state import is_dense, preserving, state_tensors
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import is_only_loss
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of
@@ -92,7 +93,7 @@ def check_user_module(
     has_extra_logits = outputs > dataset.classes and (loss is None or _is_classification_loss(loss))
     classifies = dataset.classes > 0 and (outputs == dataset.classes or has_extra_logits)
     if loss is not None:
-        with preserving_module_and_rng(module), _accepting_batches(numerics.device):  # The loss may call the module.
+        with leaving_no_trace(module), _accepting_batches(numerics.device):  # The loss may call the module.
             values = [_try_loss(loss, output, batch.y, f"{name}'s output {shape}") for _ in range(2)]
         _check_loss_parameters(name, values, module, original, sharding_option)
     elif dataset.targets:
@@ -163,7 +164,7 @@ def check_single_example(name: str, module: nn.Module, dataset: Dataset, remedy:
     """Raise `UsageError` if `module` cannot train on a batch of one example, as with batch normalization."""
     batch = dataset.train.take(torch.arange(1), next(module.parameters()).dtype)
     try:
-        with preserving_module_and_rng(module):
+        with leaving_no_trace(module):
             run_trial_forward(
                 module if module.training else module.train(), batch, forward=partial(call_module, module, loss=loss)
             )
@@ -191,7 +192,7 @@ def run_trial_forward(
             outputs = [run_trial_forward(module, part, forward=forward) for part in batch.split(len(batch))]
             return tree_map(lambda *xs: torch.cat(xs) if isinstance(xs[0], Tensor) and xs[0].ndim else xs[0], *outputs)
     device = next((p.device for p in module.parameters()), batch.x.device)
-    with preserving_module_and_rng(module), torch.no_grad(), packing_weights(find_recurrent_layers(module)):
+    with leaving_no_trace(module), torch.no_grad(), packing_weights(find_recurrent_layers(module)):
         batch = _place_batch(batch, device)
         with _accepting_batches(device):
             return tree_map_only(Tensor, Tensor.clone, forward(batch) if forward else batch.through(module))
@@ -204,13 +205,6 @@ def _place_batch(batch: Batch, device: torch.device) -> Batch:
 def _accepting_batches(device: torch.device) -> AbstractContextManager[object]:
     """Return the context in which a module on `device` can run on the result of `_place_batch`."""
     return MetaWeights() if device.type == "meta" else nullcontext()  # type: ignore[no-untyped-call]
-
-
-@contextmanager
-def preserving_module_and_rng(module: nn.Module) -> Iterator[None]:
-    """Restore the tensors and train/eval modes of `module`, and the RNG state, when the block exits."""
-    with preserving(module), fixed_noise(module):
-        yield
 
 
 class _TensorWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -251,7 +245,7 @@ def _check_independent(
     eager = torch.compiler.set_stance("force_eager") if is_compiler_loaded() else nullcontext()
     with eager, preserving(original):
         for training in (True, False):
-            with suppress(Exception), preserving_module_and_rng(module):  # The caller reports errors.
+            with suppress(Exception), leaving_no_trace(module):  # The caller reports errors.
                 run_trial_forward(
                     module if module.training == training else module.train(training), batch, max_batch, forward
                 )

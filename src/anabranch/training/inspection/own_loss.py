@@ -11,11 +11,12 @@ from torch import Tensor, nn
 from anabranch.data import Dataset
 from anabranch.data.lazy.columns import Columns
 from anabranch.data.tensors import batch_to_device
+from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of, loss_of
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.outputs import LOSSES
-from anabranch.training.inspection.model_checks import preserving_module_and_rng, run_trial_forward, trial_rows
+from anabranch.training.inspection.model_checks import run_trial_forward, trial_rows
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import get_uncompiled, tree_leaves
 
@@ -59,14 +60,14 @@ def choose_loss(
         return loss
 
     def try_forward(candidate: ModelLoss | None, *, training: bool = True) -> Any:
-        with suppress(Exception), preserving_module_and_rng(module):  # `check_user_module` reports errors.
+        with suppress(Exception), leaving_no_trace(module):  # `check_user_module` reports errors.
             if module.training != training:
                 module.train(training)
             return run_trial_forward(module, batch, train.max_batch, partial(call_module, module, loss=candidate))
         return _FAILED
 
     def try_loss(function: Any, output: Any) -> Tensor | None:
-        with suppress(Exception), preserving_module_and_rng(module):
+        with suppress(Exception), leaving_no_trace(module):
             return value if isinstance(value := function(output, batch.y), Tensor) else None
         return None
 

@@ -40,6 +40,7 @@ def leave_open(config: Config) -> dict[str, Any]:
     if parallel.split_batches:
         return {}
     is_open = parallel.split_batches is None and parallel.strategy == AUTO and not find_split_conflict(config)
+    is_open = is_open and not config["weight_by_examples"]  # That option suits sites with different data.
     # The options may come from the file of another run, with that one's site.
     return {ORDER_SITE: parallel.site if is_open and not parse_site_part(parallel.site or "") else None}
 

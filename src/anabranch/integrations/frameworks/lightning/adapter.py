@@ -69,9 +69,9 @@ class LightningAdapter(Adapter):
             if isinstance(callback, find_classes("callbacks.StochasticWeightAveraging")):
                 attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
 
-    def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:  # noqa: ARG002
+    def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:
         assert self._split is not None
-        self._split.take_share(attachment, feed)
+        self._split.take_share(attachment, job, feed)
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._trainer, self._split)

@@ -10,12 +10,14 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
-from anabranch.integrations.feed.cutting import Microbatch
-from anabranch.integrations.feed.recipe import propose_recipe
+from anabranch.integrations.feed.cutting import StepPart
+from anabranch.integrations.feed.recipe import FirstSite, propose_recipe
 from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.integrations.frameworks.lightning.losses import LightningLosses
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 
 
@@ -34,19 +36,27 @@ class LightningSplit:
         self._accumulate = trainer.accumulate_grad_batches
         self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
         self._step = -1
-        self._microbatches: tuple[Microbatch, ...] = ()
+        self._part = StepPart((), 0)
         self.done = False
         self.step_examples = 0.0
         self.epoch_examples = 0.0
 
-    def take_share(self, attachment: Attachment, feed: SplitFeed) -> None:
+    def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:
         """Agree on the job's batch, for as long as `attachment` lasts. Collective."""
         trainer = self._trainer
         self._attachment = attachment
         self._feed = feed
-        self._loader = self._feed.open(self._source, self._own, self._find_limit())
+        own = FirstSite(processes=trainer.world_size)
+        self._loader = feed.open(self._source, self._own, self._find_limit(), own, job.stored_first)
         attachment.undo.callback(lambda: self._loader.close())
-        needed = math.ceil(self._loader.order.recipe.batch / (self._source.microbatch * trainer.world_size))
+        feed.check_parts(LightningLosses(attachment, trainer, feed.weights))
+        recipe = self._loader.order.recipe
+        if self._own.batch != recipe.batch:
+            job.keep_stored_epochs()
+        self._origins = math.ceil(recipe.batch / recipe.microbatch)
+        if self._source.has_own_batches:
+            self._origins = max(1, round(recipe.batch / self._source.microbatch))
+        needed = math.ceil(self._loader.count_pieces() / trainer.world_size)
         if needed > self._accumulate:  # This site may come to take the whole batch.
             attachment.replace(trainer, "accumulate_grad_batches", needed)
             self._stretch_validation()
@@ -72,7 +82,9 @@ class LightningSplit:
     def fits_epoch(self, steps: int) -> bool:
         """Return whether the trainer's own epoch of that many `steps` has an index for every microbatch."""
         order = self._loader.order
-        has_own_batch = (order.recipe.batch, order.recipe.multiple) == (self._own.batch, self._own.multiple)
+        names = ("batch", "microbatch", "multiple")
+        has_own_batch = all(getattr(order.recipe, name) == getattr(self._own, name) for name in names)
+        has_own_batch &= self._feed.first == FirstSite(processes=self._trainer.world_size)
         return has_own_batch and order.length == steps and not self._source.has_own_batches
 
     def _locate(self) -> tuple[int, range]:
@@ -89,14 +101,15 @@ class LightningSplit:
         if self._step != trainer.global_step:
             self._step = trainer.global_step
             part = self._loader.read(0, self._step)
+            self._feed.prepare_part(part, self._loader)
             self._feed.count_part(part)
-            self._microbatches = part.microbatches
+            self._part = part
             self.step_examples = part.items
             self.epoch_examples += self.step_examples
-            if len(self._microbatches) < len(indices):  # Lightning does this only at the first index.
+            if len(part.microbatches) < len(indices):  # Lightning does this only at the first index.
                 trainer.lightning_module.on_before_zero_grad(trainer.optimizers[0])
                 trainer.lightning_module.optimizer_zero_grad(trainer.current_epoch, index, trainer.optimizers[0])
-        return index >= indices.stop - len(self._microbatches)
+        return index >= indices.stop - len(self._part.microbatches)
 
     def ends_epoch(self) -> bool:
         """Return whether the trainer's next index is the last of its epoch."""
@@ -110,8 +123,11 @@ class LightningSplit:
 
     def __next__(self) -> tuple[Any, int, int]:
         index, indices = self._locate()
-        microbatch = self._microbatches[index - indices.stop]
-        self._feed.begin_microbatch(microbatch, len(self._microbatches), divisor=len(indices))
+        part = self._part
+        microbatch = part.microbatches[index - indices.stop]
+        # Lightning divides each loss by its accumulation, even in a short step.
+        scale = self._trainer.accumulate_grad_batches * part.origins / (len(part.microbatches) * self._origins)
+        self._feed.begin_microbatch(microbatch, scale)
         self.done = self.ends_epoch()
         return microbatch.inputs, index, 0
 

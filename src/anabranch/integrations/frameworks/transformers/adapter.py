@@ -1,6 +1,7 @@
 """The `Adapter` of the `Trainer` of transformers."""
 
 import inspect
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -54,8 +55,11 @@ class TrainerAdapter(Adapter):
     def make_offer(self) -> SiteOffer:
         args = self._trainer.args
         length = Length(self._trainer.state.max_steps, self.parts.steps_per_epoch or 0, args.max_steps > 0)
-        examples = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-        return SiteOffer(length, examples, self._processor)
+        # `auto_find_batch_size` lowers only the loader's batch.
+        has_batch = isinstance(getattr(getattr(self._loader, "batch_sampler", None), "batch_size", None), int)
+        batch = getattr(self._loader, "total_batch_size", None) if has_batch else None
+        examples = min(batch or math.inf, args.train_batch_size * args.world_size) * args.gradient_accumulation_steps
+        return SiteOffer(length, int(examples), self._processor)
 
     def read_state(self, rank: int) -> bytes | None:
         path = get_state_path(self.checkpoint, rank) if self.checkpoint else None

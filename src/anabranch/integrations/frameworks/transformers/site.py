@@ -24,9 +24,10 @@ from anabranch.integrations.compat import (
 )
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.integrations.frameworks.transformers.losses import read_loss_tokens
 from anabranch.integrations.frameworks.transformers.padding import ignore_padding, pad_step
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall
-from anabranch.integrations.frameworks.transformers.split import TrainerSplit, read_loss_tokens, set_loss_divisor
+from anabranch.integrations.frameworks.transformers.split import TrainerSplit, set_loss_divisor
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.strategies.registry.declaration import capabilities_of
 
@@ -176,7 +177,7 @@ class TrainerSite:
             return [], None
         if self._trainer.control.should_training_stop:
             return [], None
-        entries, tokens = self._split.get_batches(get_batches, *args) if self._split else batches
+        entries, tokens = self._split.get_batches(args[1]) if self._split else batches
         if not self._split:
             self._count_tokens(tokens)
             self._equalize_scale()

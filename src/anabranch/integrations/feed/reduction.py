@@ -1,0 +1,188 @@
+"""What a loss was divided by, as autograd's graph shows it.
+
+Only the top of the graph is read: any plain numbers that scale the loss, and below those one node that is the whole
+loss. A sum of several losses shows nothing, and neither does a compiled one.
+"""
+
+import math
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from anabranch.utils.torch_compat import get_saved
+
+_NO_REDUCTION = 0  # the values of torch's `Reduction`
+_MEAN = 1
+_MAX_DEPTH = 8
+_CONVERSIONS = frozenset({"ToCopy", "Clone", "View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Neg"})
+_OVER_LABELS = frozenset({"NllLoss", "NllLoss2D"})
+_OVER_VALUES = frozenset(
+    {"MseLoss", "SmoothL1Loss", "HuberLoss", "SoftMarginLoss", "BinaryCrossEntropy", "BinaryCrossEntropyWithLogits"}
+)
+_OVER_ROWS = frozenset({"MultiMarginLoss", "MultilabelMarginLoss"})
+_LOSSES = _OVER_LABELS | _OVER_VALUES | _OVER_ROWS
+_TERMS = frozenset({"Pow", "Abs", "Relu", "ClampMin", "LogSigmoid", "Softplus"})  # Each ends a loss of one value.
+_ARITHMETIC = frozenset({"Add", "Sub", "Rsub", "Mul", "Div"})
+
+
+class Kind(Enum):
+    """The node that is the whole loss."""
+
+    UNKNOWN = auto()
+    MEAN = auto()
+    SUM = auto()  # of terms that each belong to one example
+    TOTAL = auto()  # any other sum, whose terms may already have been divided
+
+
+class Reduction(NamedTuple):
+    """The top of a loss's graph.
+
+    Attributes:
+        kind: Its one node.
+        terms: The denominator of a mean, or the number of rows in a total.
+        has_class_weights: Whether those set that denominator.
+        factors: The numbers by which the node is multiplied, the outermost first, without `scale`.
+        divisors: Those by which it is divided, in the same order.
+        scale: The outermost factor, if it looks like that of a `GradScaler`, or else 1.
+        is_empty: Whether the loss has no terms, as in a part without labels.
+    """
+
+    kind: Kind = Kind.UNKNOWN
+    terms: float = 0.0
+    has_class_weights: bool = False
+    factors: tuple[float, ...] = ()
+    divisors: tuple[float, ...] = ()
+    scale: float = 1.0
+    is_empty: bool = False
+
+
+def read_reduction(loss: object) -> Reduction:
+    """Return what the graph of `loss` shows. Call it before the backward pass. On a GPU, it waits for the loss.
+
+    Example:
+        >>> logits = torch.zeros(3, 2, requires_grad=True)
+        >>> loss = torch.nn.functional.cross_entropy(logits, torch.tensor([0, 1, -100]), torch.tensor([1.0, 4.0]))
+        >>> reduction = read_reduction(loss / 8)
+        >>> reduction.kind.name, reduction.terms, reduction.divisors
+        ('MEAN', 5.0, (8.0,))
+    """
+    if not isinstance(loss, Tensor):
+        return Reduction()
+    node = _skip_conversions(loss.grad_fn, loss.output_nr)
+    reduction = Reduction()
+    while (number := _read_number(node)) is not None:
+        value = float(number)
+        is_outermost = reduction == Reduction()
+        if _name(node) == "Div":
+            reduction = reduction._replace(divisors=(*reduction.divisors, value))
+        elif is_outermost and _is_loss_scale(number):
+            reduction = reduction._replace(scale=value)
+        else:
+            reduction = reduction._replace(factors=(*reduction.factors, value))
+        [node] = _list_inputs(node)
+    if loss.numel() != 1:
+        return reduction
+    reduction = _read_node(node, reduction)
+    has_no_terms = reduction.kind is Kind.MEAN and not reduction.terms
+    is_empty = has_no_terms or 0 in (*reduction.factors, *reduction.divisors) or _divides_by_zero(node)
+    return reduction._replace(is_empty=is_empty)
+
+
+def _read_node(node: Any, reduction: Reduction) -> Reduction:
+    name = _name(node)
+    if name in _LOSSES and get_saved(node, "reduction") == _MEAN:
+        if (terms := _count_terms(node)) is None:
+            return reduction
+        has_class_weights = name in _OVER_LABELS and get_saved(node, "weight") is not None
+        return reduction._replace(kind=Kind.MEAN, terms=terms, has_class_weights=has_class_weights)
+    if name in _LOSSES and get_saved(node, "reduction") != _NO_REDUCTION:
+        return reduction._replace(kind=Kind.SUM)
+    sizes = get_saved(node, "self_sym_sizes") or ()
+    # Any other mean may be over tasks or features, after one over the examples.
+    if name == "Mean" and _is_selection(*_list_inputs(node)):
+        return reduction._replace(kind=Kind.MEAN, terms=float(math.prod(sizes)))
+    if name == "Sum" and sizes and _name(*_list_inputs(node)) not in ("Stack", "Mean"):
+        return reduction._replace(kind=Kind.SUM if _has_terms(*_list_inputs(node)) else Kind.TOTAL, terms=sizes[0])
+    return reduction
+
+
+def _count_terms(node: Any) -> float | None:
+    """Return the denominator of one of torch's losses, or None if it cannot be read."""
+    name = _name(node)
+    saved = get_saved(node, "total_weight" if name in _OVER_LABELS else "self")
+    if saved is None:
+        return None
+    if name in _OVER_LABELS:
+        return float(saved)
+    return float(saved.numel() if name in _OVER_VALUES else math.prod(saved.shape[:-1]))
+
+
+def _name(node: object) -> str:
+    return type(node).__name__.partition("Backward")[0]
+
+
+def _skip_conversions(node: Any, output: int) -> Any:
+    """Return the node that has computed the values of that `output` of `node`."""
+    while _name(node) in _CONVERSIONS or (_name(node) == "_DDPSink" and output < len(node.next_functions)):
+        node, output = node.next_functions[output]
+    return node
+
+
+def _list_inputs(node: Any) -> list[Any]:
+    return [_skip_conversions(*edge) for edge in node.next_functions if edge[0] is not None]
+
+
+def _get_constant(node: Any) -> Any:
+    """Return the operand of a product or the divisor of a quotient, if it needs no gradient, and otherwise None."""
+    if _name(node) not in ("Mul", "Div") or len(_list_inputs(node)) != 1:
+        return None
+    if node.next_functions[0][0] is not None:
+        return get_saved(node, "other")
+    return get_saved(node, "self") if _name(node) == "Mul" else None
+
+
+def _read_number(node: Any) -> Any:
+    """Return the single number by which `node` multiplies or divides, or None."""
+    constant = _get_constant(node)
+    return None if isinstance(constant, Tensor) and constant.numel() != 1 else constant
+
+
+def _is_loss_scale(number: object) -> bool:
+    """Return whether `number` is a power of two in a float32 tensor. Torch saves Python's numbers in 64 bits."""
+    if not (isinstance(number, Tensor) and number.dtype == torch.float32):
+        return False
+    mantissa, exponent = math.frexp(float(number))
+    return mantissa == 0.5 and exponent > 1
+
+
+def _is_mask(node: Any) -> bool:
+    indices = get_saved(node, "indices") if _name(node) == "Index" else ()
+    return _name(node) == "MaskedSelect" or any(x is not None and x.dtype == torch.bool for x in indices or ())
+
+
+def _is_selection(node: Any, depth: int = 0) -> bool:
+    """Return whether `node` has one value for each element that a mask has selected."""
+    is_elementwise = _name(node) in _TERMS | _ARITHMETIC | _LOSSES and depth < _MAX_DEPTH
+    return _is_mask(node) or (is_elementwise and any(_is_selection(x, depth + 1) for x in _list_inputs(node)))
+
+
+def _has_terms(node: Any) -> bool:
+    """Return whether the values of `node` are the losses of single examples, which nothing has divided."""
+    constant = _get_constant(node)
+    is_masking = _name(node) == "Mul" and isinstance(constant, Tensor) and constant.dtype == torch.bool
+    if is_masking or _is_mask(node):
+        return _has_terms(*_list_inputs(node))
+    return _name(node) in _TERMS | _LOSSES
+
+
+def _divides_by_zero(node: Any, depth: int = 0) -> bool:
+    """Return whether any of the losses that `node` adds has the denominator 0."""
+    if _name(node) not in _ARITHMETIC or depth > _MAX_DEPTH:
+        return False
+    number = _read_number(node)
+    if number is None and _name(node) in ("Mul", "Div"):
+        return False
+    is_zero = _name(node) == "Div" and float(number) == 0
+    return is_zero or any(_divides_by_zero(each, depth + 1) for each in _list_inputs(node))

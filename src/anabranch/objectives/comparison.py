@@ -1,0 +1,166 @@
+"""The comparison of a microbatch's gradient with the weighted mean of those of its parts, in trial passes.
+
+The caller runs the passes, with the code that also trains. Each gradient is represented by evenly spaced values, so a
+comparison needs little memory. Dropout and batch statistics are off. Whatever randomness remains is measured by
+repeating the whole microbatch, and only a difference far above that counts.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.models.trial import evaluate_inner_modules, training_on_trial
+from anabranch.seeding import private_generators
+from anabranch.utils.torch_compat import to_local
+
+B = TypeVar("B")
+
+COMPARED_BATCHES = 4
+"""The number of microbatches that a caller should pass, if it has them."""
+
+_MAX_VALUES = 1 << 20
+_TOLERANCE = 0.003
+_HALF_TOLERANCE = 0.1  # Other shapes round differently in each layer.
+_NOISE_FACTOR = 3
+
+
+class Comparison(NamedTuple):
+    """The result of `compare_parts`. The figures are relative to the norm of the whole microbatches' gradients.
+
+    Attributes:
+        way: The index of the first way in which the parts add up, or None if there is none.
+        difference: The distance between the gradients in that way, or else in the first.
+        length: The norm of the parts' gradient in the same way.
+        noise: The distance between two gradients of the whole microbatch.
+    """
+
+    way: int | None
+    difference: float
+    length: float
+    noise: float
+
+    def describe(self) -> str:
+        """Return the sentences that say by how much the parts differ, and what probably causes that."""
+        size = f"The gradient of a batch differs by {self.difference:.1%} from that of its parts."
+        if math.isclose(self.difference, abs(1 - self.length), rel_tol=0.25):
+            return f"{size} It mainly has another length, as if the loss were a sum and not a mean."
+        return (
+            f"{size} The loss probably compares the examples of a batch, as in-batch negatives do, or adds terms with "
+            "different denominators."
+        )
+
+
+def compare_parts(
+    module: nn.Module,
+    batches: Sequence[B],
+    run_whole: Callable[[B], object],
+    ways: Sequence[Callable[[B], Iterable[float]]],
+    *,
+    owners: Sequence[object] = (),
+    agree: Callable[[bool], bool] = bool,
+) -> Comparison:
+    """Compare the gradient of each of the `batches` with that of its parts. It leaves no trace.
+
+    Args:
+        module: The model, whose parameters receive the gradients.
+        batches: A few microbatches, in whatever form the following functions take them.
+        run_whole: Function that runs the forward and the backward pass on one of them.
+        ways: Generators that do so for each site's part in turn, and yield the weight of the site after each. They
+            are tried in order.
+        owners: Further objects whose attributes the passes may change, such as a trainer.
+        agree: Function that returns whether its argument is true in any of the processes that run the passes together.
+
+    Raises:
+        ArithmeticError: No batch has a finite gradient.
+    """
+    with training_on_trial(module, *owners), ExitStack() as undo:
+        trial = _Trial(module, run_whole)
+        with trial.watching_precision():
+            is_noisy = agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR)
+        if is_noisy:
+            with suppress(Exception), ExitStack() as modes:  # A detector has no loss in evaluation mode.
+                evaluate_inner_modules(module, modes)
+                if not agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR):
+                    is_noisy = False
+                    undo.enter_context(modes.pop_all())
+        wholes = torch.stack([trial.run_whole(batch, seed) for seed, batch in enumerate(batches)])
+        if agree(not wholes.isfinite().all(1).any()):
+            raise ArithmeticError("the gradients are not finite")
+        noise = 0.0
+        if is_noisy:
+            repeats = [trial.run_whole(batch, len(batches) + seed) for seed, batch in enumerate(batches)]
+            noise = _measure(torch.stack(repeats), wholes)[0]
+        results = []
+        for number, way in enumerate(ways):
+            parts = [trial.run_parts(way, batch, seed) for seed, batch in enumerate(batches)]
+            results.append(Comparison(None, *_measure(torch.stack(parts), wholes), noise))
+            if not agree(results[-1].difference > trial.tolerance + _NOISE_FACTOR * noise):
+                return results[-1]._replace(way=number)
+        return results[0]
+
+
+def _measure(gradients: Tensor, wholes: Tensor) -> tuple[float, float]:
+    """Return the distance of the `gradients` [batches, values] from the finite `wholes`, and their relative norm."""
+    is_finite = wholes.isfinite().all(1)
+    gradients = gradients[is_finite].nan_to_num(0.0, 0.0, 0.0)  # Training leaves such a part out.
+    norm = float(wholes[is_finite].norm()) or float(gradients.norm()) or 1.0
+    return float((gradients - wholes[is_finite]).norm()) / norm, float(gradients.norm()) / norm
+
+
+class _Trial(Generic[B]):
+    """The passes through `module`, each of which returns a sample of its gradient."""
+
+    def __init__(self, module: nn.Module, run_whole: Callable[[B], object]) -> None:
+        self._module = module
+        self._run_whole = run_whole
+        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        self._device = self._parameters[0].device
+        self._stride = (sum(to_local(p).numel() for p in self._parameters) // _MAX_VALUES) | 1
+        uses_tf32 = self._device.type == "cuda"  # Its convolutions do by default.
+        self.tolerance = 10 * _TOLERANCE if uses_tf32 else _TOLERANCE
+
+    @contextmanager
+    def watching_precision(self) -> Iterator[None]:
+        """Raise the `tolerance` if any layer returns half precision within the context."""
+
+        def watch(_module: nn.Module, _inputs: object, output: Any) -> None:
+            if isinstance(output, Tensor) and output.is_floating_point() and output.itemsize < torch.float32.itemsize:
+                self.tolerance = _HALF_TOLERANCE
+
+        with ExitStack() as stack:
+            for part in self._module.modules():
+                if not isinstance(part, torch.jit.ScriptModule):
+                    stack.enter_context(part.register_forward_hook(watch))
+            yield
+
+    def measure_noise(self, batch: B) -> float:
+        """Return the distance between the gradients of `batch` under two seeds."""
+        return _measure(self.run_whole(batch, 1)[None], self.run_whole(batch, 0)[None])[0]
+
+    def run_whole(self, batch: B, seed: int) -> Tensor:
+        self._module.zero_grad(set_to_none=True)
+        with private_generators(seed, self._device):
+            self._run_whole(batch)
+        return self._take_sample()
+
+    def run_parts(self, way: Callable[[B], Iterable[float]], batch: B, seed: int) -> Tensor:
+        self._module.zero_grad(set_to_none=True)
+        with private_generators(seed, self._device):
+            sites = [(weight, self._take_sample()) for weight in way(batch)]
+        total = sum(weight for weight, _ in sites) or 1.0
+        return torch.stack([sample.nan_to_num(0.0, 0.0, 0.0) * (weight / total) for weight, sample in sites]).sum(0)
+
+    def _take_sample(self) -> Tensor:
+        """Return evenly spaced values of the present gradients, and remove those."""
+        samples = []
+        for parameter in self._parameters:
+            if parameter.grad is None:
+                samples.append(torch.zeros(-(-to_local(parameter).numel() // self._stride), device="cpu"))
+            else:
+                samples.append(to_local(parameter.grad).to_dense().flatten()[:: self._stride].float().cpu())
+            parameter.grad = None
+        return torch.cat(samples)
