@@ -139,6 +139,14 @@ def test_tensors():
         assert torch_compat.find_onednn_linear()(x[None], x[None], None, "none", [], "").item() == 25
 
 
+def test_saved_arguments_are_read_unless_a_hook_has_packed_them():
+    x = torch.ones((), requires_grad=True)
+    assert torch_compat.get_saved((x / torch.tensor(4.0)).grad_fn, "other") == 4
+    assert torch_compat.get_saved((x / 4).grad_fn, "weight") is None
+    with torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: pytest.fail("It was unpacked.")):
+        assert torch_compat.get_saved((x / torch.tensor(4.0)).grad_fn, "other") is None
+
+
 def test_autograd():
     x, seen = torch.ones((), requires_grad=True), []
 
@@ -386,6 +394,7 @@ def test_lightning_loops():
 
         def on_train_epoch_end(self):
             seen.append(compat.get_epoch_metrics(trainer)["index"].item())
+            assert compat.prepare_transfer(trainer.lightning_module, "batch") == "batch"
             assert compat.get_loaders(trainer.fit_loop).flattened == [trainer.train_dataloader]
             compat.restart_loaders(trainer.fit_loop)
             compat.discard_epoch_metrics(trainer)

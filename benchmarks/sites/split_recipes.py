@@ -1,8 +1,8 @@
-"""Compare the test loss of two sites that split their batches with that of one site, for five recipes.
+"""Compare the test loss of two sites that split their batches with that of one site, for seven recipes.
 
-    python benchmarks/sites/split_recipes.py    # 6 minutes; needs MNIST in ANABRANCH_DATA
+    python benchmarks/sites/split_recipes.py    # 12 minutes; needs MNIST in ANABRANCH_DATA
 
-Four recipes train a small transformer for 300 steps, and one a convolutional network with batch norm. Each runs on one
+Six recipes train a small transformer for 300 steps, and one a convolutional network with batch norm. Each runs on one
 site, on two simulated workers that average every fourth step, and on two real sites on loopback. Those have the
 settings that `auto` chooses in `time_to_loss.py`, since their own steps are too short to gain time. The figures are
 medians over the seeds, each of which is compared with itself.
@@ -28,6 +28,29 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.language_runs import SMALL_MODEL, Run, load_text, sample_held_out
 from harness.sites import Hosts, open_hosts, wait_until
 
+
+class Lion(torch.optim.Optimizer):
+    """The optimizer of Chen et al. 2023 (arXiv 2302.06675), without weight decay. It steps by a sign."""
+
+    def __init__(self, parameters: Any, lr: float) -> None:
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
+                parameter.sub_(momentum.lerp(parameter.grad, 0.1).sign(), alpha=group["lr"])
+                momentum.lerp_(parameter.grad, 0.01)
+
+
+def make_adafactor(parameters: Any) -> torch.optim.Optimizer:
+    """Return the Adafactor that the Trainer of transformers uses."""
+    import transformers
+
+    return transformers.Adafactor(parameters, lr=0.0035, scale_parameter=False, relative_step=False)
+
+
 _TEXT = {"max_steps": 300, "batch_size": 32, "schedule": "wsd", "warm_up_steps": 15, "clip_norm": 1}
 RECIPES: dict[str, dict[str, Any]] = {
     "AdamW at its best rate": _TEXT | {"optimizer": "adamw", "learning_rate": 0.0035},
@@ -37,6 +60,8 @@ RECIPES: dict[str, dict[str, Any]] = {
     "Muon": _TEXT | {"optimizer": "muon", "learning_rate": 0.02},
     "CNN with batch norm, SGD": {"max_steps": 300, "batch_size": 64, "schedule": "cosine"}
     | {"optimizer": "sgd", "learning_rate": 0.05, "momentum": 0.9},
+    "Lion": _TEXT | {"optimizer": partial(Lion, lr=0.0007)},
+    "Adafactor": _TEXT | {"optimizer": make_adafactor},
 }
 SIMULATED = {"workers": 2, "split_batches": True, "strategy": "averaging --every 4"}
 CHOICE = "auto --every 4 --fragments 2 --delay 1 --compress fp4"

@@ -212,16 +212,14 @@ def test_rate_factor_scales_only_the_normalized_step(name, decay):
     torch.testing.assert_close(step(2, 1) - step(2, 0), (step(1, 1) - step(1, 0)) * (1 if name == "sgd" else 2))
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"strategy": "averaging --weight-by-examples"}, "already weights"),
-        ({"strategy": "averaging --penalty 0.1"}, "Use weight_decay"),
-    ],
-)
-def test_option_that_depends_on_the_size_of_a_share_is_refused(options, message, relay):
-    with pytest.raises(UsageError, match=message):
-        Site().fit(relay, "a", split_batches=True, **options)
+def test_option_that_depends_on_the_size_of_a_share_is_refused(relay):
+    with pytest.raises(UsageError, match="Use weight_decay"):
+        Site().fit(relay, "a", split_batches=True, strategy="averaging --penalty 0.1")
+
+
+def test_workers_that_split_their_batches_cannot_count_by_their_data():
+    with pytest.raises(UsageError, match="all workers have the same data"):
+        anabranch.fit(Model(), DATA, strategy="averaging --weight-by-examples", workers=2, split_batches=True, **COMMON)
 
 
 # The default.
@@ -455,3 +453,47 @@ def test_exact_steps_on_sequences_of_unequal_lengths_give_the_weights_of_one_sit
             wait_until(lambda: hub.job.members or futures[0].done())
     for future in futures:
         torch.testing.assert_close(future.result(scale_timeout(60)), alone)
+
+
+def compare_neighbors(outputs, targets):
+    return (outputs - outputs.roll(1, 0) - targets).square().mean()
+
+
+@pytest.mark.parametrize("place", ["sites", "workers"])
+def test_loss_that_compares_examples_keeps_whole_minibatches_and_its_result(place, relay, recwarn):
+    recipe = RECIPE | {"batch_size": 8, "accumulate": 3, "max_steps": 12, "loss": compare_neighbors}
+    recipe |= {"strategy": "allreduce"}
+    if place == "sites":
+        alone = Site().fit(relay, "a", **recipe).result
+        sites = start_job(relay, {"a": Site(), "b": Site()}, recipe | {"start_sites": 2}, loss=compare_neighbors)
+        split = finish(sites)[0].result
+    else:
+        alone = anabranch.fit(Model(), DATA, **COMMON | recipe)
+        split = anabranch.fit(Model(), DATA, **COMMON | recipe, workers=2, split_batches=True)
+    torch.testing.assert_close(flatten(split.model), flatten(alone.model), rtol=0, atol=1e-9)
+    assert not any("its parts" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize(
+    ("loss", "cause"), [(nn.MSELoss(), None), (nn.MSELoss(reduction="sum"), "a sum"), (compare_neighbors, "compares")]
+)
+def test_loss_whose_parts_do_not_add_up_gets_a_notice_if_a_minibatch_is_cut(loss, cause, recwarn):
+    anabranch.fit(Model(), DATA, **COMMON | RECIPE | {"loss": loss, "max_steps": 2}, workers=2, split_batches=True)
+    messages = [str(each.message) for each in recwarn if "its parts" in str(each.message)]
+    assert [cause in message for message in messages] == ([True] if cause else [])
+
+
+@pytest.mark.parametrize("option", ["", "--weight-by-examples"])
+def test_sites_with_different_data_count_by_its_size_and_auto_says_that_they_pull_apart(option, relay, recwarn):
+    def note_weights(step):
+        if step == 28:
+            with relay.watch() as hub:
+                weights.extend(hub.job.last.weights.values())
+
+    weights = []
+    a, b = Site(after_step=note_weights), Site(lambda _: 3)
+    recipe = RECIPE | {"strategy": f"auto --every 2 --fragments 1 --delay 0 {option}", "start_sites": 2}
+    finish(start_job(relay, {"a": a, "b": b}, recipe, data=tuple(x[:120] for x in DATA)))
+    assert len(a.examples[29]) > 2 * len(b.examples[29])
+    assert any("pull apart" in str(each.message) for each in recwarn)
+    assert weights == pytest.approx([1, 120 / 200], rel=0.01)

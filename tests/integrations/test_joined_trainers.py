@@ -2,6 +2,7 @@
 
 import inspect
 from contextlib import ExitStack
+from functools import wraps
 from types import SimpleNamespace
 
 import pytest
@@ -206,3 +207,33 @@ def test_second_division_by_the_accumulation_is_the_jobs_with_split_batches_and_
     torch.testing.assert_close(results[0], results[1])
     if split_batches:
         torch.testing.assert_close(results[0], run(2, is_site=False))
+
+
+@pytest.mark.parametrize(("epochs", "steps"), [(1, 1), (2, 2)])
+def test_resume_with_a_smaller_batch_keeps_the_steps_of_the_recipes_epochs(epochs, steps, tmp_path):
+    def train(batch, epochs, checkpoint=None):
+        site = {"join": torch.distributed.HashStore(), "split_batches": True}
+        trainer = make_trainer(tmp_path, site, per_device_train_batch_size=batch, num_train_epochs=epochs, save_steps=2)
+        return trainer.train(checkpoint).global_step
+
+    first = train(8, 1)
+    assert train(4, epochs, str(tmp_path / "checkpoint-2")) == steps * first
+
+
+def test_site_counts_by_the_batch_that_the_trainer_has_found_to_fit(tmp_path):
+    site = {"join": torch.distributed.HashStore()}
+    trainer = make_trainer(tmp_path, site, per_device_train_batch_size=8, auto_find_batch_size=True, max_steps=2)
+    forward = trainer.model.forward
+    sizes = []
+
+    def run_out_of_memory(x, **inputs):
+        sizes.append(len(x))
+        if len(x) > 6:
+            raise torch.OutOfMemoryError("CUDA out of memory.")
+        return forward(x, **inputs)
+
+    trainer.model.forward = wraps(forward)(run_out_of_memory)
+    trainer.train()
+    [callback] = [each for each in trainer.callback_handler.callbacks if hasattr(each, "replica")]
+    work = [entry["work"]["a"] for entry in callback.replica.membership_log if entry.get("work")]
+    assert work[0][1] == sizes[-1] < 8

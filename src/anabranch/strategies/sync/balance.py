@@ -132,7 +132,7 @@ class LoadBalancer:
         else:
             self._seconds += self._comm.clock() - began
             self._examples += examples
-        self._round += torch.tensor([examples, self._step_examples])
+        self._round += self._round.new_tensor([examples, self._step_examples])
 
     def average(self, update: Tensor, take_mean: Callable[[Tensor], None]) -> None:
         """Replace this rank's `update` [P] by the mean of all, in which each counts by its examples. Collective."""
