@@ -32,8 +32,8 @@ from harness.sites import Hosts, open_hosts, wait_until
 class Lion(torch.optim.Optimizer):
     """The optimizer of Chen et al. 2023 (arXiv 2302.06675), without weight decay. It steps by a sign."""
 
-    def __init__(self, parameters: Any, lr: float) -> None:
-        super().__init__(parameters, {"lr": lr})
+    def __init__(self, module: nn.Module, lr: float) -> None:
+        super().__init__(module.parameters(), {"lr": lr})
 
     @torch.no_grad()
     def step(self) -> None:
@@ -44,11 +44,11 @@ class Lion(torch.optim.Optimizer):
                 momentum.lerp_(parameter.grad, 0.01)
 
 
-def make_adafactor(parameters: Any) -> torch.optim.Optimizer:
+def make_adafactor(module: nn.Module) -> torch.optim.Optimizer:
     """Return the Adafactor that the Trainer of transformers uses."""
     import transformers
 
-    return transformers.Adafactor(parameters, lr=0.0035, scale_parameter=False, relative_step=False)
+    return transformers.Adafactor(module.parameters(), lr=0.0035, scale_parameter=False, relative_step=False)
 
 
 _TEXT = {"max_steps": 300, "batch_size": 32, "schedule": "wsd", "warm_up_steps": 15, "clip_norm": 1}
