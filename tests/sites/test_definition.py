@@ -95,14 +95,14 @@ def expect_refusal(client, message):
         wait_until(lambda: client.wait(None))
 
 
-@pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 5)])
+@pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 6)])
 def test_site_is_refused_at_a_store_that_another_version_uses(key, version, tmp_path):
-    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "5")
+    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "6")
     expect_refusal(StoreClient(Coordinator(store=store), "a#1#0"), f"serves version {version} of the protocol")
 
 
 def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_path):
-    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "4"
+    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "5"
     assert Job.from_log(store.get("log 2")).has_progress
     with pytest.raises(Malformed, match="another version of the protocol"):
         parse_message(json.dumps({"type": "settings", "digest": "h", "text": "{}"}))
@@ -113,5 +113,5 @@ def test_site_is_refused_at_a_relay_of_another_version_or_without_https(tmp_path
     monkeypatch.setattr(hub, "PROTOCOL", 6)
     relay = RelayCoordinator(tmp_path)
     with closing(relay.server):
-        expect_refusal(RelayClient(relay.make_relay("a"), "a#1#0"), "serves version 5 of the protocol")
+        expect_refusal(RelayClient(relay.make_relay("a"), "a#1#0"), "serves version 6 of the protocol")
         expect_refusal(StoreClient(Coordinator("127.0.0.1", relay.port), "a#1#0"), "Join it at https://")

@@ -83,7 +83,7 @@ def test_short_steps_get_one_trial_and_stay_equal_if_they_are_mostly_fixed():
 
 
 def plan(counts, seconds, parts=Parts.EVEN, microbatch=4):
-    arrivals = {site: x._replace(parts=parts, timed_steps=31) for site, x in arrive(counts, seconds).items()}
+    arrivals = {site: x._replace(parts=parts.value, timed_steps=31) for site, x in arrive(counts, seconds).items()}
     return plan_division(sum(counts.values()), arrivals, microbatch=microbatch)
 
 

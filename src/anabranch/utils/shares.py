@@ -3,7 +3,8 @@
 import heapq
 import math
 from collections.abc import Sequence
-from enum import IntEnum
+from enum import Enum
+from functools import total_ordering
 from itertools import accumulate, pairwise
 
 LEAST_GAIN = 1.05
@@ -12,7 +13,8 @@ LEAST_GAIN = 1.05
 _MAX_PIECES = 32  # Each count is another shape, for which `torch.compile` may compile.
 
 
-class Parts(IntEnum):
+@total_ordering
+class Parts(Enum):
     """What a site knows about the parts of a microbatch. The highest value of any site holds for the job."""
 
     UNKNOWN = 0
@@ -23,6 +25,9 @@ class Parts(IntEnum):
     WEIGHTED = 5  # They add up by the denominators of a mean, which differ between examples.
     DIVIDED = 6  # They add up by the numbers that divide a sum.
     DIFFERENT = 7  # They do not add up, or that could not be found out.
+
+    def __lt__(self, other: "Parts") -> bool:
+        return bool(self.value < other.value)
 
     @property
     def add_up(self) -> bool:

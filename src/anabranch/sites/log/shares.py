@@ -75,12 +75,12 @@ def plan_division(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, m
         >>> arrivals = {site: Arrival(0, 0, 1) for site in ("east", "west")}
         >>> plan_division(12, arrivals, microbatch=4).counts
         {'east': 8, 'west': 4}
-        >>> plan_division(12, arrivals | {"east": Arrival(0, 0, 1, parts=Parts.EVEN)}, microbatch=4).counts
+        >>> plan_division(12, arrivals | {"east": Arrival(0, 0, 1, parts=Parts.EVEN.value)}, microbatch=4).counts
         {'east': 6, 'west': 6}
     """
     if not (batch and arrivals):
         return Division({})
-    known = [Parts(int(x.parts)) if x.parts in set(Parts) else Parts.DIFFERENT for x in arrivals.values()]
+    known = [next((x for x in Parts if x.value == each.parts), Parts.DIFFERENT) for each in arrivals.values()]
     parts = max(known)
     unit = microbatch if microbatch < batch and batch % microbatch == 0 else 1
     is_finer_faster = unit > 1 and _is_finer_faster(batch, arrivals, least, unit)

@@ -390,7 +390,7 @@ class ElasticGroup:
             items=work.items,
             is_gradient=float(self.is_exact),
             terms=work.terms,
-            parts=float(share.parts) if share else 0.0,
+            parts=float(share.parts.value) if share else 0.0,
             data_size=data_size,
             data_id=data_id,
         )

@@ -242,7 +242,7 @@ class JobSteps:
         active = [each for each, count in counts.items() if count]
         before = active.index(site) if positions else 0
         is_whole = all(count % share.unit == 0 for count in counts.values())
-        return positions.start, positions.stop, before, len(active), is_whole, parts, wants_parts
+        return positions.start, positions.stop, before, len(active), is_whole, parts.value, wants_parts
 
     def _begin_to_split(self, splits: object) -> None:
         if splits:

@@ -81,7 +81,7 @@ class LoadBalancer:
         self._comm = comm
         if share := self._share:
             if share.unit > 1:
-                parts = torch.tensor([int(share.parts)], device="cpu")
+                parts = torch.tensor([share.parts.value], device="cpu")
                 get_untimed(comm).allreduce(parts, "max")
                 share.job_parts = Parts(int(parts))
             self._move_share(share)
