@@ -6,6 +6,7 @@ repeating the whole microbatch, and only a difference far above that counts.
 """
 
 import math
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -19,9 +20,11 @@ from anabranch.utils.torch_compat import to_local
 
 B = TypeVar("B")
 
-COMPARED_BATCHES = 4
-"""The number of microbatches that a caller should pass, if it has them."""
+COMPARED_SIZES = (4, 8, None, None)
+"""The most examples in each of the microbatches that a caller should pass. A large model gets only the small ones."""
 
+_LEAST_BATCHES = 2
+_ENOUGH_SECONDS = 1.0
 _MAX_VALUES = 1 << 20
 _TOLERANCE = 0.003
 _HALF_TOLERANCE = 0.1  # Other shapes round differently in each layer.
@@ -78,6 +81,7 @@ def compare_parts(
         ArithmeticError: No batch has a finite gradient.
     """
     with training_on_trial(module, *owners), ExitStack() as undo:
+        began = time.perf_counter()
         trial = _Trial(module, run_whole)
         with trial.watching_precision():
             is_noisy = agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR)
@@ -87,7 +91,13 @@ def compare_parts(
                 if not agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR):
                     is_noisy = False
                     undo.enter_context(modes.pop_all())
-        wholes = torch.stack([trial.run_whole(batch, seed) for seed, batch in enumerate(batches)])
+        samples = list[Tensor]()
+        for seed, batch in enumerate(batches):
+            if seed >= _LEAST_BATCHES and agree(time.perf_counter() - began > _ENOUGH_SECONDS):
+                break
+            samples.append(trial.run_whole(batch, seed))
+        batches = batches[: len(samples)]
+        wholes = torch.stack(samples)
         if agree(not wholes.isfinite().all(1).any()):
             raise ArithmeticError("the gradients are not finite")
         noise = 0.0

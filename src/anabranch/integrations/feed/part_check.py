@@ -13,13 +13,14 @@ from anabranch.integrations.feed.cutting import StepPart, cut_batch, list_microb
 from anabranch.integrations.feed.part_loader import PartLoader
 from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.integrations.feed.weighing import Count, PartWeights
-from anabranch.objectives.comparison import COMPARED_BATCHES, compare_parts
+from anabranch.objectives.comparison import COMPARED_SIZES, compare_parts
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.notices import notice
 from anabranch.utils.shares import Parts
 from anabranch.utils.status import announce
 
+_MAX_INSPECTED = 16
 _RULES = {
     None: (Parts.EVEN, Parts.SUM, Parts.DIVIDED, Parts.MEAN),
     "mean": (Parts.EVEN, Parts.DIVIDED, Parts.MEAN),
@@ -175,8 +176,10 @@ class _Trial:
         limit = None if capacity.has_own_batches else capacity.microbatch
         batches = takewhile(bool, map(order.peek, count(order.index)))
         wholes = (x[:limit] for batch in batches for x in list_microbatches(batch or [], order.recipe, capacity))
-        usable = (items for items in islice(wholes, 4 * COMPARED_BATCHES) if len(items) >= 2 * order.recipe.least)
-        chosen = list(islice(usable, COMPARED_BATCHES))
+        usable = (items for items in islice(wholes, _MAX_INSPECTED) if len(items) >= 2 * order.recipe.least)
+        chosen = list(islice(usable, len(COMPARED_SIZES)))
+        if len(chosen) > 1 and not capacity.is_dealt:  # A custom sampler's batch may need all of its examples.
+            chosen = [items[:size] for items, size in zip(chosen, COMPARED_SIZES, strict=False)]
         examples = iter(order.source.fetch([item for items in chosen for item in items]))
         return [list(islice(examples, len(items))) for items in chosen]
 

@@ -11,7 +11,7 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import flag
 from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
-from anabranch.objectives.comparison import COMPARED_BATCHES, compare_parts
+from anabranch.objectives.comparison import COMPARED_SIZES, compare_parts
 from anabranch.objectives.label_counts import LabelCounter
 from anabranch.objectives.model_loss import call_module, zero_if_unlabeled
 from anabranch.objectives.wrapped import weigh_minibatches
@@ -70,7 +70,9 @@ def compare_minibatches(
 
 def _choose_rows(train: Examples, size: int) -> list[Tensor]:
     """Return the examples of a few minibatches. They are random, since the data may be sorted, except in a stream."""
-    count = min(COMPARED_BATCHES, len(train) // size)
+    count = min(len(COMPARED_SIZES), len(train) // size)
     if getattr(train, "is_stream", False):
-        return list(torch.arange(count * size, device="cpu").view(count, size))
-    return list(torch.randint(len(train), (count, size), generator=generator(0), device="cpu"))
+        rows = torch.arange(count * size, device="cpu").view(count, size)
+    else:
+        rows = torch.randint(len(train), (count, size), generator=generator(0), device="cpu")
+    return [each[:limit] for each, limit in zip(rows, COMPARED_SIZES[-1:] if count == 1 else COMPARED_SIZES)]  # noqa: B905
