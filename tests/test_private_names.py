@@ -395,6 +395,7 @@ def test_lightning_loops():
         def on_train_epoch_end(self):
             seen.append(compat.get_epoch_metrics(trainer)["index"].item())
             assert compat.prepare_transfer(trainer.lightning_module, "batch") == "batch"
+            assert compat.call_training_step(self, lambda: self._current_fx_name) == "training_step"
             assert compat.get_loaders(trainer.fit_loop).flattened == [trainer.train_dataloader]
             compat.restart_loaders(trainer.fit_loop)
             compat.discard_epoch_metrics(trainer)

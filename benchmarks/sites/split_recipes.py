@@ -45,6 +45,10 @@ class Lion(torch.optim.Optimizer):
 
 
 def make_adafactor(module: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.Adafactor(module.parameters(), lr=0.03)
+
+
+def make_trainers_adafactor(module: nn.Module) -> torch.optim.Optimizer:
     """Return the Adafactor that the Trainer of transformers uses."""
     import transformers
 
@@ -61,7 +65,8 @@ RECIPES: dict[str, dict[str, Any]] = {
     "CNN with batch norm, SGD": {"max_steps": 300, "batch_size": 64, "schedule": "cosine"}
     | {"optimizer": "sgd", "learning_rate": 0.05, "momentum": 0.9},
     "Lion": _TEXT | {"optimizer": partial(Lion, lr=0.0007)},
-    "Adafactor": _TEXT | {"optimizer": make_adafactor},
+    "Adafactor of torch": _TEXT | {"optimizer": make_adafactor},
+    "Adafactor of transformers": _TEXT | {"optimizer": make_trainers_adafactor},
 }
 SIMULATED = {"workers": 2, "split_batches": True, "strategy": "averaging --every 4"}
 CHOICE = "auto --every 4 --fragments 2 --delay 1 --compress fp4"

@@ -19,6 +19,7 @@ from anabranch.errors import UsageError
 from anabranch.sites.monitoring.monitor import OVERLOADED, JobMonitor, Status, format_drop, format_title, is_overloaded
 from anabranch.sites.transport.relay.keys import KeyFolder
 from anabranch.sites.transport.relay.tokens import format_host
+from anabranch.utils.awake import WakeLock
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -180,8 +181,14 @@ def _watch(read_status: Callable[[], Status], stopped: threading.Event) -> None:
     printed_at = 0.0
     drops: list[object] = []
     has_warned = False
+    wake_lock = WakeLock()
     while not stopped.wait(_REFRESH_SECONDS):
-        if (status := read_status())["state"] == "not started":
+        status = read_status()
+        if status["sites"] and status["state"] != "finished":
+            wake_lock.acquire()
+        else:
+            wake_lock.release()
+        if status["state"] == "not started":
             continue
         if is_overloaded(status) and not has_warned:
             has_warned = True

@@ -30,6 +30,7 @@ from anabranch.utils.launch_info import (
     get_launcher_rank,
     ignoring_launcher,
 )
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import escape_unencodable_output, get_timestamp, print_line, silence_stdout, wrap_for_stream
@@ -243,11 +244,7 @@ def _abort_mpi_ranks(code: int) -> None:
 
 
 _PATH_ERRNOS = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ENOTDIR, errno.ELOOP})
-_OUT_OF_MEMORY_TEXTS = (
-    "alloc_cpu",
-    "not enough memory",
-    "Storage size calculation overflowed",
-)  # From torch's error messages.
+_TOO_LARGE = "Storage size calculation overflowed"  # from torch's error message
 
 
 def translate_system_error(error: Exception) -> AnabranchError | None:
@@ -259,7 +256,7 @@ def translate_system_error(error: Exception) -> AnabranchError | None:
         return UsageError(f"{error.filename}: {error.strerror}. Choose another path, or change its permissions.")
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return AnabranchError("No space left on the device. Free some disk space and try again.")
-    if isinstance(error, MemoryError) or any(words in str(error) for words in _OUT_OF_MEMORY_TEXTS):
+    if is_out_of_memory(error) or _TOO_LARGE in str(error):
         return AnabranchError("Not enough memory. Use a smaller model, a smaller batch size or fewer workers.")
     return None
 

@@ -6,6 +6,7 @@ other private names that Anabranch needs.
 
 import sys
 import traceback
+from collections.abc import Callable
 from typing import Any, cast
 
 import torch
@@ -203,6 +204,16 @@ def has_read_all_batches(epoch_loop: Any) -> bool:
 def prepare_transfer(module: Any, batch: Any) -> Any:
     """Call `on_before_batch_transfer` of Lightning's `module` or of its data module. No public method chooses."""
     return module._on_before_batch_transfer(batch, dataloader_idx=0)
+
+
+def call_training_step(module: Any, call: Callable[[], Any]) -> Any:
+    """Return the result of `call`, within which Lightning's `module` logs as it does in a training step."""
+    earlier = module._current_fx_name
+    module._current_fx_name = "training_step"
+    try:
+        return call()
+    finally:
+        module._current_fx_name = earlier
 
 
 def is_accumulating(epoch_loop: Any) -> bool:

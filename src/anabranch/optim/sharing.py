@@ -3,18 +3,52 @@
 A tensor whose name begins with `PER_WEIGHT` is laid out like this process's flat weights. All others are whole.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from anabranch.optim.group_settings import OF_DEVICE
 from anabranch.optim.stored import PER_WEIGHT, decode_state, encode_state, is_plain_value
+from anabranch.optim.trial import Trial, TrialSettings, measure_on_trial
 from anabranch.utils.torch_compat import is_dtensor, to_local, to_whole
 
 _OF_SCHEDULE = ("params", "param_names", "lr", "initial_lr")  # Each site's own scheduler computes from these.
-_OF_DEVICE = ("fused", "foreach", "capturable")
+_TRIAL_SIZE = 10_000  # Optimizers quantize only the state of larger parameters.
+
+
+def describe_optimizer(optimizer: Optimizer) -> str:
+    """Return the code and the layout of the state of `optimizer`. Sites can share that only if both are equal.
+
+    Example:
+        >>> describe_optimizer(torch.optim.SGD([torch.zeros(3)], momentum=0.9))
+        'SGD of torch, which keeps momentum_buffer (float32)'
+    """
+    layout = measure_on_trial(optimizer, _describe_layout)
+    return f"{_describe_code(type(optimizer))}, which keeps {layout or 'an unknown state'}"
+
+
+def _describe_code(kind: type) -> str:
+    """Return the class of a package whose step an optimizer of that `kind` takes. A script's own has no such name."""
+    for base in kind.__mro__[: kind.__mro__.index(Optimizer) if issubclass(kind, Optimizer) else None]:
+        package = base.__module__.partition(".")[0]
+        # torch copies an inherited step into each class that it instantiates.
+        is_author = getattr(vars(base).get("step"), "__qualname__", "").startswith(f"{base.__qualname__}.")
+        if is_author and hasattr(sys.modules.get(package), "__path__"):
+            return f"{base.__name__} of {package}"
+    return "an optimizer of the script's own"
+
+
+def _describe_layout(run_trial: Callable[[TrialSettings], Trial]) -> str:
+    entries = set[str]()
+    for state in run_trial(TrialSettings(steps=1, size=_TRIAL_SIZE)).optimizer.state.values():
+        for key, value in state.items() if isinstance(state, Mapping) else ():
+            if isinstance(value, Tensor) and value.dim():
+                entries.add(f"{key} ({str(value.dtype).removeprefix('torch.')})")
+    return ", ".join(sorted(entries)) or "no state"
 
 
 def share_optimizers(optimizers: Sequence[Optimizer], parameters: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -40,7 +74,7 @@ def share_optimizers(optimizers: Sequence[Optimizer], parameters: Sequence[Tenso
             entries[index] = (names, others)
     # Some optimizers count their steps in their groups.
     groups = [
-        {key: x for key, x in group.items() if key not in (*_OF_SCHEDULE, *_OF_DEVICE) and is_plain_value(x)}
+        {key: x for key, x in group.items() if key not in (*_OF_SCHEDULE, *OF_DEVICE) and is_plain_value(x)}
         for optimizer in optimizers
         for group in optimizer.param_groups
     ]

@@ -53,7 +53,16 @@ if TYPE_CHECKING:
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
     from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share, plan_division
     from anabranch.sites.log.step_clock import StepClock
-    from anabranch.sites.log.verdicts import DIFFERENT_WEIGHTS, NO_ITEMS, Arrival, has_different_data
+    from anabranch.sites.log.verdicts import (
+        DIFFERENT_WEIGHTS,
+        NEW,
+        NO_ITEMS,
+        SHIFTED,
+        SURE,
+        Arrival,
+        find_place,
+        has_different_data,
+    )
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
@@ -92,11 +101,14 @@ __all__ = [
     "HASH_BITS",
     "LOCAL",
     "MAX_DEFINITION_BYTES",
+    "NEW",
     "NO_ITEMS",
     "ORDER_SITE",
     "REGULAR",
+    "SHIFTED",
     "SITE_CONNECTIONS",
     "SPLIT_BATCHES",
+    "SURE",
     "UNKNOWN_MODEL",
     "Arrival",
     "Commit",
@@ -140,6 +152,7 @@ __all__ = [
     "divide_equally",
     "explain_differences",
     "find_coordinator",
+    "find_place",
     "find_relay",
     "find_token_address",
     "format_difference",
@@ -179,7 +192,7 @@ export_lazily(
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
         "sites.log.shares": "divide_batch divide_equally locate_share plan_division",
-        "sites.log.verdicts": "DIFFERENT_WEIGHTS NO_ITEMS Arrival has_different_data",
+        "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival find_place has_different_data",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

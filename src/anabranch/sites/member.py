@@ -24,6 +24,7 @@ from anabranch.comm.torch.world import TorchSession
 from anabranch.errors import UsageError
 from anabranch.sites.definition import SPLIT_BATCHES, parse_choice
 from anabranch.sites.log.debug import trace
+from anabranch.sites.log.events import NO_MEMORY
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Weights, compare_origins, describe_unrelated
@@ -45,8 +46,11 @@ from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.settings import check_fixed_options as check_fixed_options  # deprecated
 from anabranch.sites.settings import check_site_options as check_site_options  # deprecated
+from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
+from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.packages import format_upgrade_command
 from anabranch.utils.status import logger
@@ -82,13 +86,15 @@ class Hooks(NamedTuple):
 
     `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop. `keep`
     gets the step from which the job has continued. It writes a checkpoint that later ones do not delete, and returns
-    its path, or "" if it cannot. `should_stop` tells whether there is such a signal, and is not collective.
+    its path, or "" if it cannot. `should_stop` tells whether there is such a signal, and is not collective. `rescue`
+    writes a checkpoint because an error or Ctrl-C ends the wait of a site with one process.
     """
 
     save: Callable[[], None] = lambda: None
     check_stop: Callable[[], None] = lambda: None
     keep: Callable[[int], str] = lambda _: ""
     should_stop: Callable[[], object] = lambda: False
+    rescue: Callable[[], None] = lambda: None
 
 
 class Round(NamedTuple):
@@ -149,6 +155,7 @@ class Membership:
         gain: The meter of the time that the sites save, if they divide each batch.
         activity: The watch that tells a stall of training from an evaluation or the like.
         recovery: The sites that have trained this one's state, which its checkpoints should record.
+        wake_lock: What keeps its machine from sleeping, until `close`.
     """
 
     def __init__(
@@ -168,6 +175,7 @@ class Membership:
         self.gain = GainMeter(settings.site)
         self.activity = self.protocol.activity
         self.recovery = self.protocol.admission.recovery
+        self.wake_lock = WakeLock()
         self._members = [self.name]
         self.has_left = False
         self.is_left_out = False
@@ -246,6 +254,7 @@ class Membership:
 
     def close(self) -> None:
         """Leave the training job and close this process's connections, without waiting for any other process."""
+        self.wake_lock.release()
         self.protocol.close()
         self.activity.find_activity = str  # It refers to the model.
         self._round_log.flush()
@@ -362,7 +371,7 @@ class Membership:
         A site that `is_in_round` has yet to complete the round of its present step, which a newcomer would skip. So it
         admits nobody here, and waits for missing sites in that round.
         """
-        began = self._system.now()
+        idle = WaitClock(self._system)
         protocol = self.protocol
         admission = protocol.admission
         is_provisional = self._is_provisional and may_load
@@ -394,8 +403,8 @@ class Membership:
                 break
             self._handle_wait(is_blocked=True, may_stop=True, saves=False)
             if received != (received := protocol.watcher.list_received(job)):
-                began = self._system.now()
-            protocol.watcher.check_timeout(self._system.now() - began)
+                idle.restart()
+            protocol.watcher.check_timeout(idle.read())
             protocol.client.wait(job, _CHECK_SECONDS)
         self._blocked_since = None
         self._show_warnings()
@@ -528,23 +537,61 @@ class Membership:
             return
         began = self._system.now()
         with self.activity.doing("copies its state"):
-            state = export()
-        job = protocol.client.job
+            # The processes of a larger site export together, so none can give that up alone.
+            state = export() if self.processes.size > 1 else _try_within_memory(export)
+            has_memory = state is not None and self._start_sending(state, is_idle=is_idle)
+        if not has_memory:
+            protocol.admission.turn_away(newcomer, NO_MEMORY)
+            protocol.admission.warn_of_memory()
+        self.waited += self._system.now() - began
+
+    def _start_sending(self, state: State, *, is_idle: bool) -> bool:
+        """Begin to send `state` if a newcomer still waits. Return False if any process lacks the memory for a copy."""
+        transfer = self.protocol.transfer
+        job = self.job
         newcomer = ""
         if job and job.position == self.position:  # The export may have finished a round, and the job may have moved.
-            newcomer = protocol.transfer.choose_newcomer(is_idle=is_idle)
+            newcomer = transfer.choose_newcomer(is_idle=is_idle)
         token, _, receiver = self.processes.broadcast_text(f"{self._system.make_token()} {newcomer}").partition(" ")
-        if receiver:
-            start = protocol.transfer.prepare_sender(f"transfer {token}", receiver, state)
-            self.processes.max(0)  # All processes have their copies before the newcomer waits for them.
-            start()
-        self.waited += self._system.now() - began
+        if not receiver:
+            return True
+        start = _try_within_memory(partial(transfer.prepare_sender, f"transfer {token}", receiver, state))
+        # All processes have their copies before the newcomer waits for them.
+        if self.processes.any(start is None) or start is None:
+            transfer.stop_sending(NO_MEMORY)
+            return False
+        start()
+        return True
 
     def gather(self, kind: str, step: int, values: Mapping[str, float], *, is_binding: bool = False) -> Answers:
         """Return the `values` of the first processes of all sites that call this for that `kind` at `step`."""
         return dict(
             self._ask_in_first_process(partial(self.protocol.polling.gather, kind, step, values, is_binding=is_binding))
         )
+
+    def is_unanimous(self, kind: str, step: int) -> bool:
+        """Return whether all sites of the last round call this for that `kind` before they go past `step`."""
+        sites = set(map(get_name, self.last.weights)) if self.last else set()
+        if self.is_following or len(sites) < 2:
+            return True
+        ask = partial(self.protocol.polling.gather, kind, step, {"": 0}, is_insistent=True)
+        return sites <= set(self._ask_in_first_process(ask))
+
+    def end_pass(self, turn: int, step: int) -> None:
+        """Publish that the site's loop has ended the pass with the number `turn` at `step`."""
+        self.protocol.polling.end_pass(turn, step)
+
+    def has_longer_pass(self, turn: int, step: int) -> bool:
+        """Call `end_pass`, and return whether another member takes a later step in that pass."""
+        if self.is_following or self.has_left:
+            return False
+        return bool(self._ask_in_first_process(partial(self.protocol.polling.has_longer_pass, turn, step)))
+
+    def get_max_share(self, site: str) -> float:
+        """Return the largest part of a batch that the site with that ID takes, or 0 if it has named none."""
+        client = self.protocol.client
+        status = client.status if site == self.settings.site else client.get_heartbeat(site).status
+        return status.max_share or 0.0
 
     def gather_results(self, values: Mapping[str, float], seconds: float) -> Answers:
         """Return the test results of the sites that answer within some `seconds`. Only the first process calls this."""
@@ -590,11 +637,22 @@ class Membership:
     def _ask_in_first_process(self, ask: Callable[[], object]) -> Any:
         began = self._system.now()
         future = self._system.start(lambda: json.dumps(None if self.processes.rank else ask()))
-        while self.processes.any(not future.done()):  # A single long collective could time out.
-            self.activity.touch()
-            self._system.wait([future], _CHECK_SECONDS)
-        self.waited += self._system.now() - began
-        return json.loads(self.processes.broadcast_text(future.result()))
+        with self._rescuing():
+            while self.processes.any(not future.done()):  # A single long collective could time out.
+                self.activity.touch()
+                self._system.wait([future], _CHECK_SECONDS)
+            self.waited += self._system.now() - began
+            return json.loads(self.processes.broadcast_text(future.result()))
+
+    @contextmanager
+    def _rescuing(self) -> Iterator[None]:
+        """Wrap a wait, and save the site if an error or Ctrl-C ends that. Its other processes would not take part."""
+        try:
+            yield
+        except (Exception, KeyboardInterrupt):
+            if self._has_entered and self.processes.size == 1:
+                self._hooks.rescue()
+            raise
 
     @contextmanager
     def connect_fixed(self, export: Export) -> Iterator[Communicator]:
@@ -666,11 +724,10 @@ class Membership:
         began = self._system.now()
         admission = self.protocol.admission
         while True:
-            self._system.wait([future], _CHECK_SECONDS)
-            is_done = future.done()
-            outcome = None
-            if is_done:
-                outcome = future.result()  # An error reaches the other processes as any other does.
+            with self._rescuing():
+                self._system.wait([future], _CHECK_SECONDS)
+                is_done = future.done()
+                outcome = future.result() if is_done else None  # An error reaches the other processes as any does.
             missing_round = admission.missing_round
             own_flags = self._describe_wait(outcome, is_done=is_done, seconds=self._system.now() - began)
             flags = _WaitFlags(*map(bool, self.processes.max(*own_flags)))
@@ -827,6 +884,16 @@ class Membership:
         self._round_log.add(entry, may_join=is_exact)
         if self.max_log:
             del self.log[: -self.max_log]
+
+
+def _try_within_memory(work: Callable[[], T]) -> T | None:
+    """Return the result of `work`, or None if that runs out of memory."""
+    try:
+        return work()
+    except (MemoryError, RuntimeError) as error:
+        if not is_out_of_memory(error):
+            raise
+        return None
 
 
 def _compute_mean_weight(commit: Commit) -> float:

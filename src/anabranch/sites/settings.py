@@ -124,6 +124,7 @@ class SiteSettings:
         may_start: Whether the site may start a job from its untrained weights.
         start_sites: Number of sites for which the job waits before its first round.
         history: What tells its job from an earlier one.
+        max_share: The largest part of a batch that it takes, or None for all.
     """
 
     coordinator: Coordinator | Relay
@@ -145,6 +146,7 @@ class SiteSettings:
     may_start: bool = True
     start_sites: int = 1
     history: SiteHistory = field(default_factory=SiteHistory)
+    max_share: float | None = None
 
     def count_needed(self, job: Job) -> int:
         """Return the number of sites below which `job` waits now."""

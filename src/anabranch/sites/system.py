@@ -13,6 +13,8 @@ from anabranch.sites.log.job import make_token
 
 T = TypeVar("T")
 
+_LONGEST_TICK = 2.0
+
 
 class System:
     """The real clock, threads and random IDs.
@@ -25,7 +27,7 @@ class System:
 
     def now(self) -> float:
         """Return the seconds on a clock that never goes back."""
-        return time.monotonic()
+        return time.perf_counter()  # Before Python 3.13, `monotonic` ticks on Windows only every 16 ms.
 
     def make_token(self) -> str:
         """Return a random identifier."""
@@ -60,6 +62,29 @@ class System:
     def wait(self, futures: Sequence[Future[Any]], seconds: float | None = None) -> None:
         """Wait until all `futures` are done, but no longer than `seconds`."""
         wait(futures, seconds)
+
+
+class WaitClock:
+    """The length of a wait on the clock of `system`, without the time for which the process was asleep or stopped.
+
+    The waiting thread must read it at short intervals, since it takes any long one for such a pause.
+    """
+
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self.restart()
+
+    def restart(self) -> None:
+        """Let the wait begin now."""
+        self._read_at = self._system.now()
+        self._seconds = 0.0
+
+    def read(self) -> float:
+        """Return the seconds of the wait."""
+        now = self._system.now()
+        self._seconds += min(now - self._read_at, _LONGEST_TICK)
+        self._read_at = now
+        return self._seconds
 
 
 def _release_frames(error: BaseException | None) -> None:

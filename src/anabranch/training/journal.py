@@ -510,7 +510,8 @@ class RunJournal(NullJournal):
         # Only the leader knows why the checkpoint is written. Training may stop after any other than a periodic one.
         wait = state.ended or bool(self._stop.signal_number) or (self._is_leader and not self._is_periodic)
         self._is_periodic = False
-        self._checkpoints.save(progress, state, get_untimed(comm), wait=wait)
+        is_last = state.ended or bool(self._stop.signal_number)
+        self._checkpoints.save(progress, state, get_untimed(comm), wait=wait, is_last=is_last)
 
     def wait_for_checkpoint(self) -> None:
         """Wait until a checkpoint that is being written in the background is complete. All ranks must call this."""

@@ -5,7 +5,7 @@ import math
 import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ from anabranch.backup import Uploader, format_job
 from anabranch.comm.base import Communicator, LinkUsage, get_link_usage, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
-from anabranch.errors import StorageError, UsageError, flag, spell_options
+from anabranch.errors import AnabranchError, StorageError, UsageError, flag, spell_options
 from anabranch.models import DBN
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
@@ -281,11 +281,15 @@ class SiteRun:
                 sites.save(comm)
                 raise task.interrupted(signal_number)
 
+        def rescue() -> None:
+            with suppress(AnabranchError):  # The error that ends the site matters more.
+                sites.save(comm)
+
         def keep(step: int) -> str:
             sites.save(comm)
             return self._keep_checkpoint(f"round-{sites.membership.position.round}", step)
 
-        hooks = Hooks(begin_wait, check_stop, keep, lambda: RunJournal.stop_signal(journal))
+        hooks = Hooks(begin_wait, check_stop, keep, lambda: RunJournal.stop_signal(journal), rescue)
         loop.task = task
         shapes = self._list_shapes(network, task)
         sites.attach(task, get_roles(task), shapes, hooks, base, embeddings=self._list_embeddings(network, shapes))

@@ -16,6 +16,7 @@ from anabranch.integrations.feed.weighing import Count, PartWeights
 from anabranch.objectives.comparison import COMPARED_SIZES, compare_parts
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.shares import Parts
 from anabranch.utils.status import announce
@@ -149,6 +150,8 @@ def check_parts(
                 module, batches, trial.run_whole, ways, owners=trainee.owners, agree=processes.any
             )
     except Exception as error:  # A user's code may raise anything.
+        if is_out_of_memory(error) and loader.can_shrink:
+            raise
         reason = (str(error).strip().splitlines() or [""])[0][:200]
         text = f"A batch could not be compared with its parts ({type(error).__name__}: {reason})."
         return Finding(Parts.DIFFERENT, f"{text} They add up only if the loss is a mean or a sum over the examples.")

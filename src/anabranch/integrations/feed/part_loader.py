@@ -66,11 +66,25 @@ class PartLoader:
         part = replace(self._cut(order.seek(turn, index), share), ends_pass=order.ends_pass)
         if order.source.is_stream:
             return part.with_inputs([order.source.collate(each.inputs) for each in part.microbatches])
-        cut = (share.positions, share.place, share.is_whole, share.parts.add_up)
+        cut = (share.positions, share.place, share.is_whole, share.parts.add_up, self.capacity)
         if self._prefetched != (order.turn, order.index, cut):
             self._restart()
         self._prefetched = (order.turn, order.index + 1, cut)
         return part.with_inputs([next(self._loaded) for _ in part.microbatches])
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether this process could cut its microbatches finer by itself, after it has run out of memory."""
+        capacity = self.capacity
+        is_free = capacity.first and capacity.processes == 1 and not capacity.has_own_batches
+        return bool(is_free and capacity.microbatch >= 2 * self.order.recipe.least * capacity.gpus)
+
+    def shrink(self) -> None:
+        """Halve the microbatches of the present batch and of all later ones."""
+        order = self.order
+        pieces = self._cut(order.seek(order.turn, order.index), self._share).microbatches
+        half = math.ceil(max(each.examples for each in pieces) / 2)
+        self.capacity = self.capacity._replace(microbatch=max(half, order.recipe.least * self.capacity.gpus))
 
     def count_pieces(self) -> int:
         """Return the most forward passes that the site's processes need together for a whole batch of a trainer."""

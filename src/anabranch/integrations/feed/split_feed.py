@@ -2,9 +2,9 @@
 
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -35,8 +35,11 @@ from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definit
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.formatting import format_count
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
+
+T = TypeVar("T")
 
 _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
 _REPORT_SECONDS = 60.0
@@ -336,6 +339,25 @@ class SplitFeed(Feed):
         if self._check:
             with self._sites.membership.activity.doing("compares") if self._sites else nullcontext():
                 self._check.prepare(part, loader)
+
+    def run_within_memory(self, loader: PartLoader, work: Callable[[], T], restart: Callable[[], T]) -> T:
+        """Return the result of `work`, which computes microbatches of a trainer's `loader`.
+
+        If that runs out of memory, halve them and discard the step's gradients. `restart` must then begin it again.
+        """
+        while True:
+            try:
+                return work()
+            except (MemoryError, RuntimeError) as error:
+                if not (is_out_of_memory(error) and loader.can_shrink):
+                    raise
+            # Only now has the error let go of the activations.
+            self.weights.end_step()
+            self._module.zero_grad(set_to_none=True)
+            loader.shrink()
+            size = format_count(loader.capacity.microbatch, "example")
+            notice(f"This site has run out of memory, and now computes at most {size} at once. The batch stays whole.")
+            work = restart
 
     def count_part(self, part: StepPart) -> None:
         """Let the site's next step count by the items of `part` too, unless that is spare."""

@@ -84,6 +84,7 @@ def _call_spread(parts: TrainerParts, settings: Settings, job: JoinedTrainer | N
     else:
         if options.pop("split_batches", None):
             options.pop("loss_reduction", None)
+            options.pop("max_share", None)
             notice("split_batches has no effect, because this trainer joins no job. Pass join or token_file too.")
         if (group := options.get("process_group")) is not None:
             options["process_group"] = group() if callable(group) else group
@@ -98,6 +99,10 @@ def _call_spread(parts: TrainerParts, settings: Settings, job: JoinedTrainer | N
         replica = spread(trained, parts.optimizers, settings.strategy, **options)
         for wrapper in wrappers:
             wrapper.require_forward_param_sync = False  # keeps the buffers that each rank restores
+        link = None
+        if job:
+            progress = get_progress(replica)
+            link = JobLink(checksums, job.describe, progress.end_training, progress.rescue)
         return Attachment(
             parts,
             replica,
@@ -105,7 +110,7 @@ def _call_spread(parts: TrainerParts, settings: Settings, job: JoinedTrainer | N
             strict=settings.strict,
             site=site,
             process_group=options.get("process_group"),
-            job=JobLink(checksums, job.describe, get_progress(replica).end_training) if job else None,
+            job=link,
         )
 
 

@@ -24,16 +24,19 @@ from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
+from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, split_keywords
 from anabranch.utils.notices import notice
 
-FORMAT = 4
+FORMAT = 5
 """The format version of a rank's state, which is the content of a safetensors file.
 
 Format 1 had no options. Format 2 had no sites, in which a rank leaves out the tensors that the site's first rank has.
-Format 4 adds the length and the data order of a site in a job. Any other state still has format 3.
+Format 4 adds the length and the data order of a site in a job. Format 5 stores the tensors in an optimizer's nested
+dicts as tensors, and not as text. A state has the lowest of the formats 3 to 5 that can hold it.
 """
+_FORMAT_WITHOUT_NESTING = 4
 _FORMAT_WITHOUT_JOB = 3
 
 SHARDING_REMEDY = (
@@ -44,6 +47,7 @@ SHARDING_REMEDY = (
 _HEADER = "header"
 _STRATEGY = "strategy/"
 _OPTIMIZER = "optimizer/"
+_NESTED = "nested/"
 
 
 @dataclass(frozen=True)
@@ -99,11 +103,13 @@ class JobLink(NamedTuple):
         loaded_checksums: Those of the weights that the trainer had before the job could replace them.
         describe: Function that returns what the site's checkpoints store of its job.
         end_training: Collective function that runs the last round, and stays connected.
+        rescue: Function that saves a checkpoint if it can, because training has failed.
     """
 
     loaded_checksums: list[int]
     describe: Callable[[], Mapping[str, Any]]
     end_training: Callable[[], None]
+    rescue: Callable[[], None]
 
 
 class Attachment:
@@ -308,8 +314,14 @@ class Attachment:
     def _has_local_weights(self) -> bool:
         return self.replica.comm.size > 1 and not capabilities_of(self.replica.strategy).shares_gradients
 
+    def rescue(self) -> None:
+        """Let a site save a checkpoint if it can, because training has failed."""
+        if self._job and self.is_active:
+            self._job.rescue()
+
     def abort(self, error: BaseException) -> None:
         """Detach from the trainer, and report `error` to the other ranks."""
+        self.rescue()
         self._undo_last.close()
         self.is_active = False
         with self.undo:
@@ -335,12 +347,17 @@ class Attachment:
         # Under allreduce all ranks have the optimizer state that the framework saves.
         optimizers = [] if capabilities_of(self.replica.strategy).averages_gradients else self._optimizers
         entries: list[dict[int, dict[str, Any]]] = []
+        nested = list[tuple[int, int, str, object]]()
         for number, optimizer in enumerate(optimizers):
             entries.append({})
             for index, values in optimizer.state_dict()["state"].items():
                 dense = {key: x for key, x in values.items() if isinstance(x, Tensor) and not x.is_sparse}
                 tensors |= {f"{_OPTIMIZER}{number}/{index}/{key}": x for key, x in dense.items()}
-                entries[-1][index] = {key: x for key, x in values.items() if key not in dense}
+                inner = {key: x for key, x in values.items() if _holds_tensors(x)}
+                nested += [(number, index, key, x) for key, x in inner.items()]
+                entries[-1][index] = {key: x for key, x in values.items() if key not in dense and key not in inner}
+        if nested:
+            tensors |= {_NESTED + name: x for name, x in encode_state(nested).items()}
         copies = self.site.find_copies(tensors) if self.site else []
         for name in copies:
             del tensors[name]
@@ -352,7 +369,9 @@ class Attachment:
             "copies": copies,
         }
         if self._job:
-            header |= {"format": FORMAT, "job": self._job.describe()}
+            header |= {"format": _FORMAT_WITHOUT_NESTING, "job": self._job.describe()}
+        if nested:
+            header["format"] = FORMAT
         tensors[_HEADER] = extra_state.encode("optimizer", header)
         # safetensors rejects tensors that share memory.
         layout = torch.contiguous_format
@@ -424,6 +443,9 @@ class Attachment:
             if name.startswith(_OPTIMIZER):
                 _, number, index, key = name.split("/", 3)
                 entries[int(number)][int(index)][key] = tensor.clone()
+        nested = {name.removeprefix(_NESTED): x for name, x in tensors.items() if name.startswith(_NESTED)}
+        for number, index, key, value in decode_state(nested) if nested else ():
+            entries[int(number)][int(index)][key] = value
         for optimizer, values in zip(self._optimizers, entries, strict=False):
             optimizer.load_state_dict(optimizer.state_dict() | {"state": values})
         for optimizer in self._optimizers:
@@ -437,6 +459,11 @@ class Attachment:
 
     def _compute_checksums(self) -> list[int]:
         return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+def _holds_tensors(value: object) -> bool:
+    """Return whether `value` is a dict of an optimizer's state with tensors, as bitsandbytes has them."""
+    return isinstance(value, Mapping) and any(isinstance(x, Tensor) for x in value.values())
 
 
 def list_trained(module: nn.Module) -> list[nn.Parameter]:

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -111,6 +111,19 @@ class JoinedTrainer:
             announce(f"The job takes {steps:,} steps instead of this site's {own.steps:,}, so it repeats its data.")
         self._progress.compares_rates = self.steps == own.steps  # A stretched schedule moves in coarse steps.
         self._progress.set_length(self.steps, self.epoch_steps)
+
+    def save_on_failure(self, get_step: Callable[[], int], save: Callable[[], object]) -> None:
+        """Call `save`, which returns a checkpoint's path, if training fails while `get_step` gives the site's step."""
+
+        def rescue() -> None:
+            if get_step() != self._progress.steps:
+                return
+            try:
+                announce(f"Saved step {get_step():,} in {save()}, from which training can resume.")
+            except Exception as error:  # The error that ends training matters more.
+                notice(f"Step {get_step():,} could not be saved ({type(error).__name__}: {error}).")
+
+        self._progress.save_on_failure(rescue)
 
     def make_shufflers(self, loaders: Sequence[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""

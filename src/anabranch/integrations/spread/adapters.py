@@ -161,10 +161,14 @@ class UserLoop(Objective):
         `skip`, the indices of the parameters to leave unchanged, is ignored. A parameter that has no gradient on any
         rank is not given one here, so the optimizer skips it anyway.
         """
+        self.set_gradients(gradient)
+        self.wait_for_update(replaced=True)
+
+    def set_gradients(self, gradient: Tensor) -> None:
+        """Write the flat `gradient` into the `.grad` of the parameters that are `used`."""
         for index, part in enumerate(self.gradients.split(gradient)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
-        self.wait_for_update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
         """Return the current flat weights, unchanged.

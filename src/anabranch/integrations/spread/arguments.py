@@ -119,7 +119,9 @@ def check_examples(examples: int | None, strategy: Strategy, *, splits: bool = F
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
 
 
-def check_split(split_batches: object, examples_per_step: int | None, loss_reduction: object) -> None:
+def check_split(
+    split_batches: object, examples_per_step: int | None, loss_reduction: object, max_share: object
+) -> None:
     if not isinstance(split_batches, bool | None):
         raise UsageError(f"split_batches must be True or False, got {split_batches!r}.")
     if split_batches and examples_per_step:
@@ -128,8 +130,11 @@ def check_split(split_batches: object, examples_per_step: int | None, loss_reduc
         )
     if loss_reduction not in (None, "mean", "sum"):
         raise UsageError(f'loss_reduction must be "mean" or "sum", got {loss_reduction!r:.80}.')
-    if loss_reduction and not split_batches:
-        raise UsageError("loss_reduction has no effect without split_batches. Pass both or neither.")
+    if max_share is not None and not (isinstance(max_share, int | float) and 0 < max_share <= 1):
+        raise UsageError(f"max_share must be a fraction of the batch, above 0 and at most 1, got {max_share!r:.80}.")
+    if (loss_reduction or max_share) and not split_batches:
+        name = "loss_reduction" if loss_reduction else "max_share"
+        raise UsageError(f"{name} has no effect without split_batches. Pass both or neither.")
 
 
 def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy, *, has_sites: bool = False) -> None:

@@ -12,10 +12,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from anabranch.backup import SavedState, Uploader, finishing
-from anabranch.errors import CheckpointError, UsageError
+from anabranch.errors import CheckpointError, StorageError, UsageError
 from anabranch.integrations.spread.directory import LoopDirectory
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import global_generators
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import is_dtensor, to_local
@@ -32,7 +33,8 @@ Snapshot = tuple[dict[str, Any], dict[str, Any]]
 class Autosave:
     """The writer of what `collect` returns to `directory`. All methods are collective over the `workers`.
 
-    It closes `undo` before it ends the process. A loop that `is_site` takes over its backup only with its first step.
+    It closes `undo` before it ends the process. A loop that `is_site` takes over its backup only with its first step,
+    and trains on if a checkpoint fails.
 
     Attributes:
         is_stopping: Whether SIGTERM has arrived.
@@ -52,6 +54,7 @@ class Autosave:
         self._workers = workers
         self._collect = collect
         self._undo = undo
+        self._is_site = is_site
         directory.lock(workers.process, undo)
         self._number, self._last_rank = workers.max(max(directory.list_numbers(), default=0), workers.process)
         self._due_at = time.monotonic() + SAVE_SECONDS
@@ -125,15 +128,39 @@ class Autosave:
 
     def save(self, snapshot: Snapshot | None = None) -> None:
         """Write a checkpoint, by default of the present state."""
+        self._save(snapshot, may_fail=False)
+
+    def save_and_go_on(self) -> None:
+        """Write a checkpoint in the middle of training."""
+        self._save(None, may_fail=self._is_site)
+
+    def try_to_save(self) -> bool:
+        """Write a checkpoint, and return whether there was the disk space and the memory for that."""
+        return self._save(None, may_fail=True)
+
+    def _save(self, snapshot: Snapshot | None, *, may_fail: bool) -> bool:
         began = time.monotonic()
-        header, content = snapshot or self._collect()
+        header = dict[str, Any]()
+        has_failed = False
         self._number += 1
-        header |= {"last_rank": self._last_rank}
-        self._directory.write(self._number, self._workers.process, header, content)
-        self._workers.max(0)
-        self._newest = [self._directory.describe(self._number, header)]
-        self._directory.delete_old(self._workers.process)
+        try:
+            header, content = snapshot or self._collect()
+            header |= {"last_rank": self._last_rank}
+            self._directory.write(self._number, self._workers.process, header, content)
+        except (StorageError, OSError, MemoryError, RuntimeError) as error:
+            if not (may_fail and (isinstance(error, StorageError | OSError) or is_out_of_memory(error))):
+                raise
+            has_failed = True
+            cause = "There was not enough memory." if is_out_of_memory(error) else str(error)
+            notice(f"A checkpoint was not saved in {self._directory.path}, where any earlier one remains. {cause}")
+        [has_any_failed] = self._workers.max(has_failed)
+        if has_any_failed:  # Otherwise its files would push out those of a complete one.
+            self._directory.delete(self._number, self._workers.process)
+        else:
+            self._newest = [self._directory.describe(self._number, header)]
+            self._directory.delete_old(self._workers.process)
         self._due_at = time.monotonic() + max(SAVE_SECONDS, _TRAINING_PER_PAUSE * (time.monotonic() - began))
+        return not has_any_failed
 
     def end_step(self) -> None:
         """Save if that is due, and stop after SIGTERM. Several processes ask each other only every few steps."""
@@ -152,7 +179,7 @@ class Autosave:
         if must_stop:
             self._stop()
         elif is_due:
-            self.save()
+            self.save_and_go_on()
 
     def check_stop(self) -> None:
         """Save and stop if any process has received SIGTERM."""

@@ -94,9 +94,10 @@ class LoopCheckpoints:
         if not progress.has_ended:
             self._autosave = autosave
             autosave.catch_signal()
+            progress.save_on_failure(partial(self._save_interrupted, autosave))
             progress.after_step = partial(self._end_step, autosave)
         events = self._setup.events
-        events.save = autosave.save
+        events.save = autosave.save_and_go_on
         events.check_stop = autosave.check_stop
         events.should_stop = lambda: autosave.is_stopping
         if arguments.is_finished and self._setup.site_processes and not progress.has_ended:
@@ -127,12 +128,9 @@ class LoopCheckpoints:
                 content[part] |= {prefix + name: x for name, x in tensors.items() if prefix + name in content[part]}
             self._autosave.save(snapshot)
 
-    def save_interrupted(self) -> None:
-        """Save a loop that has stopped between two steps, unless that needs other processes."""
-        progress = self._progress
-        is_usable = progress.own_steps and not any(runner.is_in_step for runner in self._runners)
-        if self._autosave and is_usable and progress.workers.is_one_process and not progress.has_ended:
-            self._autosave.save()
+    def _save_interrupted(self, autosave: Autosave) -> None:
+        if autosave.try_to_save():
+            announce(f"Saved step {self._progress.steps:,} in {self._directory.path}. The same command resumes it.")
 
     def _list_untrained(self) -> dict[str, Tensor]:
         averages = self._setup.averages
@@ -199,6 +197,9 @@ class LoopCheckpoints:
             schedule.load_state_dict(copy.deepcopy(state))
             schedule.is_per_pass = False  # unless the checkpoint has passes
         self._load_averages(content.get("averages", {}))
+        place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Release 0.5 stored none.
+        # Loading lets a site enter its job, where it may at once describe its loop to a newcomer.
+        self._progress.restore(content["order"], saved, place)
         if is_complete(header, self._progress.length):
             self._load_finished(content, saved)
             text = f"The loop in {path} has finished at step {saved:,}, and the module now has its weights."
@@ -210,8 +211,6 @@ class LoopCheckpoints:
             if self._progress.steps > saved:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
         set_random_states(content["random"], self._device)
-        place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Release 0.5 stored none.
-        self._progress.restore(content["order"], saved, place)
         if self._progress.passes.lengths:
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:

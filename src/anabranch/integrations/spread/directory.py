@@ -120,9 +120,14 @@ class LoopDirectory:
     def delete_old(self, rank: int) -> None:
         """Delete the files of `rank` in all but the newest checkpoints, which all processes must have written."""
         for number in self.list_numbers(rank)[_KEPT:]:
-            with suppress(OSError):  # The last process removes the folder.
-                delete_file(self.locate(number, rank))
-                self.locate(number, rank).parent.rmdir()
+            self.delete(number, rank)
+
+    def delete(self, number: int, rank: int) -> None:
+        """Delete the file of `rank` in the checkpoint with that `number`, if it has one."""
+        with suppress(OSError):
+            delete_file(self.locate(number, rank))
+        with suppress(OSError):  # The last process removes the folder.
+            self.locate(number, rank).parent.rmdir()
 
 
 def is_complete(header: Mapping[str, Any], steps: int) -> bool:

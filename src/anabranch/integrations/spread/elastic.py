@@ -117,6 +117,7 @@ class ElasticOptions:
     averages: Averages | None = None
     split_batches: bool = False
     optimizers: Sequence[Optimizer] = ()
+    max_share: float | None = None
 
     @property
     def _option(self) -> str:
@@ -290,6 +291,7 @@ class ElasticOptions:
             launch=launch,
             remedies=_REMEDIES,
             history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
+            max_share=self.max_share and float(self.max_share),
         )
 
     def _may_be_exact(self, strategy: Strategy) -> bool:

@@ -5,32 +5,31 @@ examples of its own, as when it catches up, the mean of the others replaces a gr
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from anabranch.errors import UsageError
+from anabranch.errors import DivergedError, UsageError
+from anabranch.integrations.feed.loop_losses import measure_gradients
 from anabranch.integrations.spread.adapters import UserLoop
 from anabranch.models.flat import FlatParameters
 from anabranch.optim.factories import step_needs_arguments, switches_weights
-from anabranch.optim.sharing import adopt_optimizers, share_optimizers
-from anabranch.optim.stored import join_class_names
+from anabranch.optim.group_settings import Group, encode_settings, iter_differences
+from anabranch.optim.sharing import adopt_optimizers, describe_optimizer, share_optimizers
 from anabranch.strategies import Task
 from anabranch.strategies.multisite.contribution import Contribution, StepNotes
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 
-_SCHEDULED = ("lr", "weight_decay", "momentum")
-
 
 def describe_optimizers(optimizers: Sequence[Optimizer]) -> dict[str, str]:
     """Return the setting by which sites make sure that they can share the state of their `optimizers`."""
     sizes = [sum(p.requires_grad for p in group["params"]) for each in optimizers for group in each.param_groups]
-    return {"the optimizer": f"{join_class_names(optimizers)} with groups of {sizes} parameters"}
+    return {"the optimizer": f"{' and '.join(map(describe_optimizer, optimizers))}, with groups of {sizes} parameters"}
 
 
 class LoopStepper:
@@ -57,7 +56,9 @@ class LoopStepper:
         self._flat = flat
         self._optimizers = optimizers
         self._received_weights: Tensor | None = None
-        self._own_settings = list[tuple[dict[str, Any], str, Any]]()
+        self._own_settings = list[tuple[Group, str, Any, Any]]()  # each with the value that has replaced it
+        self._result: tuple[Tensor | None, StepNotes] = (None, StepNotes())
+        self._gradient: Tensor | None = None
         self._is_counted = False
         self._has_reported = False
         self.scaler: Any = None
@@ -69,18 +70,18 @@ class LoopStepper:
         self.suits_exact = len(optimizers) == 1 and not (step_needs_arguments(optimizers[0]) or writes_weights)
 
     @contextmanager
-    def hooked(self) -> Iterator[None]:
-        """Refuse a backward pass between the optimizers of one step, whose gradients no round would average."""
+    def hooked(self, has_stepped: Callable[[], bool]) -> Iterator[None]:
+        """Refuse a backward pass once an optimizer `has_stepped` and others have not, since no round would follow."""
 
         def check(_: Tensor) -> None:
-            if self._loop.updating and self._sites.is_exact:
+            if self._loop.updating and self._sites.is_exact and has_stepped():
                 raise UsageError(
                     "Sites average their gradients once in a step, but this loop has another backward pass between "
                     "the steps of its optimizers. Step all of them after the last one, or use 'auto'."
                 )
 
         with ExitStack() as stack:
-            stack.callback(self._restore_settings)
+            stack.callback(self.restore_settings)
             for parameter in self._flat.parameters if len(self._optimizers) > 1 and self._sites.is_exact else ():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(check))  # type: ignore[no-untyped-call]
             yield
@@ -93,52 +94,73 @@ class LoopStepper:
         self.is_spare = False
         overflow = self._sites.membership.processes.any(loop.overflow and self._is_counted)
         unused = [index for index, is_used in enumerate(loop.used) if not is_used]
-        settings = [math.nan if group.get(key) is None else float(group[key]) for group, key in self._iter_settings()]
-        notes = StepNotes(unused, overflow, [*settings, self.scaler.get_scale() if self.scaler else 0.0])
-        gradient = loop.gradients.gather() if loop.in_place else loop.gradients.copy()
-        return Contribution(gradient, notes, self._is_counted and not overflow)
+        settings = [*encode_settings(self._optimizers), self.scaler.get_scale() if self.scaler else 0.0]
+        self._gradient = loop.gradients.gather() if loop.in_place else loop.gradients.copy()
+        notes = StepNotes(unused, overflow, settings)
+        return Contribution(self._gradient, notes, self._is_counted and not overflow, checks_gradient=True)
 
     def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step:
-        loop = self._loop
-        *settings, scale = notes.settings
+        scale = notes.settings[-1]
         if self.scaler and scale not in (0, self.scaler.get_scale()):  # A newcomer's would overflow for a while.
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale})
-        unused = set(notes.unused)
+        self._result = (self._gradient if notes.is_undefined else mean, notes)
+        self._gradient = None
+        self._give_result()
+        self._loop.wait_for_update(replaced=True)
+        self._result = (None, StepNotes())
+        self.restore_settings()
+        return self.task.step(0.0, batch)
+
+    def repeat(self) -> None:
+        """Give the loop the open step's mean again, in place of the gradient that it has computed since. Collective."""
+        self.is_spare = False
+        self._sites.exact.restore_mean()
+        self._give_result()
+
+    def _give_result(self) -> None:
+        loop = self._loop
+        mean, notes = self._result
+        unused = set(() if notes.is_undefined else notes.unused)
         loop.overflow = notes.overflow
         loop.used = [mean is not None and index not in unused for index in range(len(loop.used))]
         for parameter, is_used in zip(self._flat.parameters, loop.used, strict=True):
             if not (is_used or (notes.overflow and self.scaler)):
                 parameter.grad = None
-        self._use_settings(settings)
-        if mean is None:
-            loop.wait_for_update(replaced=True)
-        else:
-            loop.step(mean)
-        self._restore_settings()
-        return self.task.step(0.0, batch)
+        self._use_settings(notes.settings[:-1])
+        if mean is not None:
+            loop.set_gradients(mean.fill_(math.nan) if notes.is_undefined else mean)
 
-    def _iter_settings(self) -> Iterator[tuple[dict[str, Any], str]]:
-        return ((group, key) for each in self._optimizers for group in each.param_groups for key in _SCHEDULED)
+    def check_gradient(self) -> None:
+        """Raise a `DivergedError` if the optimizer is about to apply a gradient that no site had a finite part of."""
+        if not self._result[1].is_undefined:
+            return
+        norm = measure_gradients(self._flat.parameters)
+        if self._sites.membership.processes.any(norm is not None and not norm.isfinite()):
+            raise DivergedError(
+                f"The gradients of all sites were not finite at step {self.task.steps + 1:,}. To fix this, "
+                f"{DivergedError.remedy}, or skip such a step after replica.average_gradients()."
+            )
 
     def _use_settings(self, settings: Sequence[float]) -> None:
-        for (group, key), value in zip(self._iter_settings(), settings, strict=True):
-            scheduled = group.get(key)
-            if scheduled is None or math.isnan(value) or float(scheduled) == value:
-                continue
-            self._own_settings.append((group, key, scheduled))
-            group[key] = scheduled.new_full(scheduled.shape, value) if isinstance(scheduled, Tensor) else value
-            if self._is_counted and not (self._has_reported or math.isclose(float(scheduled), value, rel_tol=1e-6)):
+        for group, slot, value in iter_differences(self._optimizers, settings):
+            own = slot.read(group)
+            earlier = group[slot.key]
+            slot.write(group, value)
+            self._own_settings.append((group, slot.key, earlier, group[slot.key]))
+            if self._is_counted and not (self._has_reported or math.isclose(own, value, rel_tol=1e-6)):
                 self._has_reported = True
                 notice(
-                    f"At step {self.task.steps + 1:,}, this site has {key}={float(scheduled):.4g}. All sites must "
-                    f"take the same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, "
-                    "and pass the scheduler to spread."
+                    f"At step {self.task.steps + 1:,}, this site has {slot}={own:.4g}. All sites must take the same "
+                    f"step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass the "
+                    "scheduler to spread."
                 )
 
-    def _restore_settings(self) -> None:
+    def restore_settings(self) -> None:
+        """Give the optimizers this site's own settings back, unless something has changed them since the round."""
         while self._own_settings:
-            group, key, value = self._own_settings.pop()
-            group[key] = value
+            group, key, own, used = self._own_settings.pop()
+            if group[key] is used:
+                group[key] = own
 
     # The state of the optimizers.
 

@@ -1,8 +1,10 @@
 """`Spread`, the handle through which a loop reaches the strategy that `anabranch.spread` has attached to it."""
 
+import atexit
 import copy
 import math
 import os
+import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -64,7 +66,8 @@ class Spread:
     """A handle to the strategy that `anabranch.spread` has attached to your optimizers.
 
     Create it with `anabranch.spread`, not directly. As a context manager, it calls `finish` when the block ends
-    normally. If the block raises an exception, it removes its hooks and reports the failure to the other ranks. Use
+    normally. If the block raises an exception, it saves the loop in `out` if it can, removes its hooks and reports the
+    failure to the other ranks. Use
     `state_dict` and `load_state_dict` to save and resume training.
 
     Attributes:
@@ -311,7 +314,7 @@ class Spread:
         weight = _to_number("weight", weight)
         if not 0 <= weight < math.inf:
             raise UsageError(f"The weight of mean must be finite and at least 0, got {weight}.")
-        with self._guard():
+        with self._guard(is_whole=True):
             if self._elastic_group and self._progress.passes.is_behind:  # The other sites have long passed this call.
                 return self._progress.workers.average_inside(number, weight)[0]
             return self._progress.workers.compute_mean(self.steps, number, weight)
@@ -350,10 +353,14 @@ class Spread:
         else:
             with default_modes():
                 try:
-                    if self._checkpoints and not self._finished and isinstance(failure[1], KeyboardInterrupt):
-                        self._checkpoints.save_interrupted()
+                    self._rescue()
                 finally:
                     self._undo.__exit__(*failure)
+
+    def _rescue(self) -> None:
+        """Save the loop, which is about to end before its time."""
+        if not self._finished:
+            self._setup.events.rescue()
 
     def finish(self) -> None:
         """Synchronize the ranks a last time and remove the hooks. Every rank must call this method.
@@ -454,8 +461,8 @@ class Spread:
     ) -> None:
         """Under "allreduce", average the gradients now instead of in the next step. Every rank must call this method.
 
-        Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The optimizer's
-        step must follow. The same holds while "auto" takes exact steps. Otherwise each rank clips its own gradients.
+        Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The loop may
+        then skip the step. The same holds while "auto" takes exact steps. Otherwise each rank clips its own gradients.
 
         Args:
             optimizer: The optimizer that steps next. Default: all optimizers.
@@ -578,14 +585,36 @@ class Spread:
             runner.edits.announced = True
 
     @contextmanager
-    def _guard(self) -> Iterator[None]:
+    def _guard(self, *, is_whole: bool = False) -> Iterator[None]:
         with default_modes(), torch.no_grad(), self._allow_signal(is_allowed=False):
             try:
                 self._reshard()
                 yield
             except BaseException:
                 with self._undo:  # reports the error to the other ranks, or raises an error that they have reported
+                    if is_whole:
+                        self._rescue()
                     raise
+
+
+@atexit.register
+def _close_unfinished() -> None:
+    """Save and name the loops that an error or a missing `finish` has left open until the program exits."""
+    has_failed = hasattr(sys, "last_value")
+    for loop in list(_open_loops):
+        if loop._finished or loop._owner[0] != os.getpid() or loop._runners[0].has_ended:
+            continue
+        setup = loop._setup
+        may_differ = setup.site_name or (loop.size > 1 and not capabilities_of(loop.strategy).shares_gradients)
+        if (may_differ or loop._checkpoints) and loop.steps and not has_failed and loop._progress.workers.process == 0:
+            effect = "Its last round is missing, so the workers' weights may differ. " if may_differ else ""
+            notice(
+                f"The program exits at step {loop.steps:,} without finish(). {effect}Call replica.finish() after the "
+                "loop and before saving the model, or use `with anabranch.spread(...) as replica`."
+            )
+        if loop._checkpoints and loop._progress.workers.is_one_process:  # Others would wait for each other.
+            with default_modes(), loop._undo, suppress(UsageError):
+                loop._rescue()
 
 
 def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object]) -> None:
@@ -598,8 +627,7 @@ def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object])
 
             announce(f"An earlier call of spread was left at step {loop.steps:,} without finish(), and is now closed.")
             with loop._undo, suppress(UsageError):  # The user may have converted its module meanwhile.
-                if loop._checkpoints:
-                    loop._checkpoints.save_interrupted()
+                loop._rescue()
 
 
 def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Site | None") -> None:

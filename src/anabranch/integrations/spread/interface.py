@@ -94,6 +94,7 @@ def spread(
     examples_per_step: int | None = None,
     split_batches: bool | None = None,
     loss_reduction: Literal["mean", "sum"] | None = None,
+    max_share: float | None = None,
     world: World = "auto",
     min_replicas: int | None = None,
     **options: Any,
@@ -133,8 +134,8 @@ def spread(
             synchronization. "auto", "diloco" and "streaming-diloco" fit their period and outer settings to it.
         scheduler: A learning rate scheduler that your loop advances, or a list of them. It follows when the step
             jumps. A `ReduceLROnPlateau` acts on the mean of the sites' metrics.
-        out: Directory in which the loop is saved every minute or so, while it waits for sites, on SIGTERM and at its
-            end. If it has a checkpoint, the module, optimizers, schedulers and batches resume from that.
+        out: Directory in which the loop is saved every minute or so, while it waits for sites, on SIGTERM, after an
+            error and at its end. If it has a checkpoint, the module, optimizers, schedulers and batches resume from it.
         backup: URL to which `out` is backed up, such as "s3://bucket/job". An empty `out` is filled from it.
         agree: Values that give the weights their meaning, such as `{"classes": classes}`. A worker or a checkpoint
             with others is refused.
@@ -173,6 +174,8 @@ def spread(
             that the same steps end sooner. All sites must pass it. By default, each adds a batch of its own.
         loss_reduction: With `split_batches`, whether the loss is a "mean" or a "sum" over its batch. By default, that
             is read from its graph, and a trainer also tests it. A loop counts a sum that it scales as a mean.
+        max_share: With `split_batches`, the largest fraction of a batch that this site has the memory for. If the
+            others cannot take the rest, the batch shrinks, with a notice.
         world: Deprecated name of `backend`.
         min_replicas: Deprecated name of `min_sites`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
@@ -226,7 +229,7 @@ def spread(
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy, splits=bool(split_batches))
-        check_split(split_batches, examples_per_step, loss_reduction)
+        check_split(split_batches, examples_per_step, loss_reduction, max_share)
         if store is not None:
             check_optimizers(optimizers, resolved_strategy, has_sites=True)
         check_module(module)
@@ -264,6 +267,7 @@ def spread(
                     averages=copies,
                     split_batches=bool(split_batches),
                     optimizers=optimizers,
+                    max_share=max_share,
                 )
                 elastic.check(resolved_strategy, optimizers, world, allreduce)
             name = elastic.find_name() if elastic else ""

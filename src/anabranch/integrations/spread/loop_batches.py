@@ -1,7 +1,10 @@
 """The batches that a user's own loop gets, and what happens between two of them. `prepared.py` adds the epochs."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError
@@ -14,6 +17,7 @@ if TYPE_CHECKING:
     from anabranch.integrations.feed.split_feed import SplitFeed
 
 _MAX_IDLE_BATCHES = 100_000
+_MAX_SPARE_BATCHES = 100
 
 
 class LoopBatches:
@@ -61,16 +65,44 @@ class LoopBatches:
         with closing(order):
             batches: Iterator[Any] = iter(())
             skipped_steps = None
+            position = 0
             while not progress.has_ended:
                 if progress.skip_idle_step():
                     continue
-                if skipped_steps != (skipped_steps := progress.steps - progress.own_steps):
+                has_jumped = skipped_steps != (skipped_steps := progress.steps - progress.own_steps)
+                if has_jumped:
                     progress.take_received()
-                    batches = order.iter_batches(0, order.count_batches(progress.steps, progress.passes.pace))
+                estimate = partial(order.count_batches, pace=progress.passes.pace)
+                target = self.find_position(0, None if has_jumped else position, estimate)
+                if has_jumped or target != position:
+                    batches = order.iter_batches(0, target)
+                    position = target
                 if (batch := next(batches)) is not END_OF_DATA:
+                    position += 1
                     own_steps = progress.own_steps
-                    yield from self._yield_batch(batch, may_alternate=True)
+                    with self.standing_at(0, position, ends_pass=bool(order.length and position % order.length == 0)):
+                        yield from self._yield_batch(batch, may_alternate=True)
                     progress.passes.count_batch(progress.own_steps - own_steps)
+
+    def find_position(self, turn: int, position: int | None, estimate: Callable[[int], int]) -> int:
+        """Return the position of the next batch in the pass `turn`, given the loop's own, or None after a jump.
+
+        `estimate` returns the position after a number of steps, for a job in which no loop skips.
+        """
+        place = self._progress.place
+        steps = self._progress.steps
+        if position is None:
+            return max(0, place.locate(turn, steps, estimate) if place else estimate(steps))
+        return max(0, place.correct(turn, position, steps)) if place else position
+
+    def standing_at(self, turn: int, position: int, *, ends_pass: bool) -> AbstractContextManager[None]:
+        """Return the context in which the loop has the batch before `position` in the pass `turn`."""
+        progress = self._progress
+        if progress.place is None:
+            return nullcontext()
+        missed = progress.steps - progress.own_steps
+        is_early = progress.passes.is_step_early and not ends_pass
+        return progress.place.standing_at(turn, position, lambda: progress.own_steps + missed + 1, is_early=is_early)
 
     def hand_out(self, batch: Any) -> Iterator[Any]:
         """Yield a `batch` of a prepared loader, and then do what is due between two batches."""
@@ -85,14 +117,16 @@ class LoopBatches:
         progress.passes.count_batch(progress.own_steps - own_steps)
         progress.run_postponed()
 
-    def pass_step(self, batch: Any) -> Iterator[Any]:
-        """Let a step pass to which the site adds nothing. If the loop must take it, yield `batch` until it has."""
+    def pass_step(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Let a step pass to which the site adds nothing. If the loop must take it, yield `batches` until it has."""
         progress = self._progress
         steps = progress.steps
         if progress.skip_step() or not progress.make_step_spare():
             return
-        while progress.steps == steps:
+        for batch in islice(batches, _MAX_SPARE_BATCHES + math.ceil(2 * progress.passes.pace)):
             yield from self.hand_out(batch)
+            if progress.steps != steps:
+                return
 
     def _yield_batch(self, batch: Any, *, may_alternate: bool) -> Iterator[Any]:
         progress = self._progress

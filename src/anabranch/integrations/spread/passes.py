@@ -59,6 +59,16 @@ class Passes:
             self._paces[self._open_batches / steps] += 1
             self._open_batches = 0
 
+    @property
+    def is_step_early(self) -> bool:
+        """Whether a step on the next batch would have fewer than usual."""
+        return bool(self._paces) and self._open_batches + 1 < self.pace
+
+    def may_lack_steps(self, length: int, steps: int) -> bool:
+        """Return whether a pass of `length` batches may have taken only that many `steps` because the loop skipped."""
+        measured_length, usual = self._measured
+        return steps < (max(usual, length // self.pace) if usual and measured_length == length else length)
+
     def count_pass(self, length: int, steps: int) -> None:
         """Note that a whole pass over a loader of that `length` has taken that many `steps`."""
         self._measured = [length, steps]
@@ -85,6 +95,11 @@ class Passes:
         if self.turn > self.number:
             self.start = int(min(self.start + (self.turn - self.number) * pass_steps, latest_start))
             self.number = self.turn
+
+    def begin(self, number: int, start: int) -> None:
+        """Note that the job has begun the pass with that `number` at the step `start`."""
+        self.number = number
+        self.start = start
 
     def defer(self, restore: Callable[[], None], *, until_end: bool = False) -> None:
         """Call `restore` when the loop has reached the job's pass, to undo what it does after the empty ones."""

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -120,7 +120,9 @@ class Epochs:
         if earlier and getattr(earlier.loader, "dataset", None) is getattr(loader, "dataset", None):
             earlier.order.close()
         index = earlier.index if earlier else len(self._sources)
-        with self._setup.guard() if self._setup.split else nullcontext():  # Split batches wait for other sites.
+        with (
+            self._setup.guard(is_whole=True) if self._setup.split else nullcontext()
+        ):  # Split batches wait for other sites.
             order = progress.feed.open_order(loader, progress.seed, index, keep_order=keep_order, permutes_batches=True)
         if not earlier:
             order.report()
@@ -173,6 +175,7 @@ class Epochs:
                 yield from self._iter_training_pass(source)
             finally:
                 self._is_in_pass = False
+                self._publish_end()
 
     def _close(self) -> None:
         self._is_closed = True
@@ -215,6 +218,7 @@ class Epochs:
         progress = self._progress
         passes = self._passes
         progress.end_open_step(may_alternate=False)
+        self._publish_end()
         source = self._current
         self._current = None
         trained = progress.own_steps - self._counted_steps
@@ -276,32 +280,73 @@ class Epochs:
         while not (progress.has_ended or passes.turn < passes.number):
             has_jumped = skipped_steps != (skipped_steps := progress.steps - progress.own_steps)
             pass_steps = self._estimate_steps(source)
+            place = progress.place
+            if place and 0 < place.step <= progress.steps and place.job.turn > passes.number:
+                passes.begin(place.job.turn, place.step - math.ceil(place.job.position / passes.pace))
+                continue
             if has_jumped:  # If the job has gone back, this pass gets longer.
                 passes.advance(pass_steps, progress.steps if math.isinf(pass_steps) else math.inf)
             taken = progress.steps - passes.start
             is_partial = taken != progress.own_steps - self._counted_steps
-            target = round(taken * passes.pace) if has_jumped else position
-            if (counts_steps or is_partial) and taken >= pass_steps:
+            target = self._batches.find_position(passes.turn, None if has_jumped else position, self._estimate_position)
+            is_estimated = is_partial and not (place and place.is_at(passes.turn, progress.steps))
+            if (counts_steps or is_estimated) and taken >= pass_steps:
                 break
-            if 0 < self.count_batches(source) <= target and not (counts_steps and taken):
+            length = self.count_batches(source)
+            if 0 < length <= target and not (counts_steps and taken):
                 # A loop that has begun within the pass cannot tell its last batch from the index.
-                if is_partial and taken + 1 == pass_steps and passes.ends_with_short_step(self.count_batches(source)):
-                    yield from self._batches.pass_step(batch)
+                if is_partial and taken + 1 == pass_steps and passes.ends_with_short_step(length):
+                    yield from self._batches.pass_step(self._open(source, 0) if batch is None else repeat(batch))
+                yield from self._take_missing_steps(source)
                 break
             if progress.skip_idle_step():
                 continue
-            if batches is None or (self._setup.split and has_jumped):
+            if batches is None or (self._setup.split and (has_jumped or target != position)):
                 batches = self._open(source, target)
                 position = target
             batch = next(islice(batches, max(0, target - position), None), END_OF_DATA)
             if batch is END_OF_DATA:
                 passes.lengths[source.index] = target
+                yield from self._take_missing_steps(source)
                 break
             position = target + 1
             source.was_skipped = False
-            yield from self._batches.hand_out(batch)
+            with self._batches.standing_at(passes.turn, position, ends_pass=position == length):
+                yield from self._batches.hand_out(batch)
         self._has_run_out = True
         self._leave_pass(source)
+
+    def _estimate_position(self, steps: int) -> int:
+        return round((steps - self._passes.start) * self._passes.pace)
+
+    def _take_missing_steps(self, source: _Source) -> Iterator[Any]:
+        """At the end of a pass, take the steps that other sites have in it, because this loop has skipped batches."""
+        progress = self._progress
+        passes = self._passes
+        sites = self._setup.elastic_group
+        length = self.count_batches(source)
+        if not (sites and length and progress.is_in_loop_thread) or self._setup.steps_per_epoch:
+            return
+        if not (progress.owes_update or passes.may_lack_steps(length, progress.steps - passes.start)):
+            return
+        # Sites that add their batches may accumulate differently, and so have passes with other steps.
+        last_step = math.inf if self._setup.split else passes.start + math.ceil(length / passes.pace)
+        while not progress.has_ended and (steps := progress.steps) < last_step:
+            with self._setup.guard(is_whole=True):
+                if not sites.membership.has_longer_pass(passes.turn, steps):
+                    return
+            yield from self._batches.pass_step(self._open(source, 0))
+            if progress.steps != steps + 1:
+                return
+            passes.count_pass(length, progress.steps - passes.start)
+
+    def _publish_end(self) -> None:
+        """Tell the other sites that the loop is past its present pass, if it has trained in that or skipped it."""
+        sites = self._setup.elastic_group
+        passes = self._passes
+        source = self._current
+        if sites and source and (source.was_skipped or self._progress.steps > passes.start or self._has_run_out):
+            sites.membership.end_pass(passes.turn, 0 if passes.is_behind else self._progress.steps)
 
     def _leave_pass(self, source: _Source) -> None:
         progress = self._progress

@@ -17,9 +17,11 @@ from anabranch.integrations.spread.setup import Setup
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import get_script_seed
 from anabranch.utils.status import announce
+from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
     from anabranch.integrations.feed.split_feed import SplitFeed
+    from anabranch.integrations.spread.place import DataPlace
 
 
 class LoopProgress:
@@ -66,6 +68,7 @@ class LoopProgress:
         self._owes_after_step = False
         self._is_trainer = False
         self._counted_steps = 0
+        self._rescued_step = 0
         setup.events.before_step = self._begin_step
         setup.events.after_step = self._end_step
         if setup.site_loop:
@@ -99,6 +102,17 @@ class LoopProgress:
     def split(self) -> "SplitFeed | None":
         """The feed, if the loop splits its batches."""
         return self._setup.split
+
+    @property
+    def place(self) -> "DataPlace | None":
+        """The place that a site which splits its batches compares with the others. A prefetching thread has none."""
+        loop = self._setup.site_loop
+        return loop.data if loop and self._setup.split and self.is_in_loop_thread else None
+
+    @property
+    def owes_update(self) -> bool:
+        """Whether the loop has skipped an update that other sites have taken."""
+        return self._runners[0].owes_update
 
     @property
     def steps(self) -> int:
@@ -138,17 +152,19 @@ class LoopProgress:
             place["waits_for_all"] = True
         if self.passes.lengths or self._setup.split:
             place |= {"passes": self.passes.describe(), "per_pass": [x.is_per_pass for x in self.schedules]}
-        return place
+        return place | (self._setup.site_loop.data.describe(self.steps) if self._setup.site_loop else {})
 
     def restore(self, order: Sequence[int], steps: int, place: Mapping[str, Any]) -> None:
         """Continue with the `order` and the `place` that the loop had after `steps` steps."""
         self.seed, self.drawn_batches = order
         self._counted_steps = steps
         for runner, idle_steps in zip(self._runners, place.get("idle_steps", ()), strict=False):
-            runner.idle_steps = 0 if self.has_ended else idle_steps
+            runner.idle_steps = idle_steps
         self._restore_place(place)
 
     def _restore_place(self, place: Mapping[str, Any]) -> None:
+        if self._setup.site_loop:
+            self._setup.site_loop.data.restore(place, self.steps)
         self._setup.open_step.waits_for_all = place.get("waits_for_all", False)
         if "passes" in place:
             self.passes.restore(place["passes"])
@@ -270,6 +286,9 @@ class LoopProgress:
         """End a step in which some optimizers were idle, now that its batch is over. See `OpenStep.end_batch`."""
         if not self.is_in_loop_thread or self._runners[0].synchronized.is_active:
             return
+        self.take_received()
+        for runner in self._runners:
+            runner.end_skipped_update()
         count = self._setup.open_step.end_batch(may_alternate=may_alternate)
         if self._setup.elastic_group:
             self._runners[0].end_steps(count)
@@ -316,6 +335,24 @@ class LoopProgress:
         """Run the last round if the loop has taken all its steps."""
         if 0 < self.length <= self.steps:
             self.end_training()
+
+    def save_on_failure(self, save: Callable[[], None]) -> None:
+        """Call `save` if the loop ends before its time with a state that is worth it, and needs no other process."""
+        self._setup.events.rescue = partial(self._rescue, save)
+
+    def rescue(self) -> None:
+        """Save the loop as `save_on_failure` has arranged, because it is about to end."""
+        self._setup.events.rescue()
+
+    def _rescue(self, save: Callable[[], None]) -> None:
+        if self.has_ended or self._rescued_step == self.steps or not (self.own_steps and self.workers.is_one_process):
+            return
+        if not all(runner.is_whole for runner in self._runners):
+            return
+        self._rescued_step = self.steps
+        # The error may be the loop's answer to weights that have diverged, and its last checkpoint is then better.
+        if all(to_local(p).isfinite().all() for runner in self._runners for p in runner.flat.parameters):
+            save()
 
     # The sites.
 

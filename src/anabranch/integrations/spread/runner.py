@@ -28,6 +28,7 @@ from anabranch.integrations.spread.adapters import (
     make_resumable,
 )
 from anabranch.integrations.spread.connection import Replicas
+from anabranch.integrations.spread.early_step import EarlyStep
 from anabranch.integrations.spread.runner_state import EDITS, RECIPE, collect_state, convert_state
 from anabranch.integrations.spread.scaler import ScalerStep, is_fused, watching_scaler
 from anabranch.integrations.spread.setup import (
@@ -132,6 +133,10 @@ class Runner:
         self.has_ended = False
         self._is_waiting = False  # whether a hook runs within a wait for the other sites
         self._has_ignored_step = False
+        self._hooks = ExitStack()
+        self._early_step = EarlyStep(self.flat.parameters, self._hooks)
+        self._is_updating = False  # whether an optimizer may have changed its state in a step that has not ended
+        self._is_running = False  # whether the strategy runs, or an error has ended it
 
         # These describe the current step.
         self._step_kind = StepKind.UNKNOWN
@@ -143,7 +148,7 @@ class Runner:
     @contextmanager
     def hooked(self) -> Iterator[None]:
         """Install the hooks on the optimizer's steps for the duration of the context."""
-        with ExitStack() as stack:
+        with self._hooks as stack:
             stack.callback(self._drop_greenlet)
             for optimizer in self._optimizers:
                 stack.enter_context(optimizer.register_step_pre_hook(self._on_step))
@@ -154,7 +159,7 @@ class Runner:
             if self._early:
                 stack.enter_context(self._early.hooked())
             if self.stepper:
-                stack.enter_context(self.stepper.hooked())
+                stack.enter_context(self.stepper.hooked(lambda: self._setup.open_step.has_begun))
             yield
 
     # The calls of `Spread`.
@@ -165,9 +170,15 @@ class Runner:
         return self.task.steps + self.idle_steps
 
     @property
-    def is_in_step(self) -> bool:
-        """Whether a step has begun, and has not ended."""
-        return self._loop.updating
+    def is_whole(self) -> bool:
+        """Whether the weights, the optimizers and the strategy's state all belong to one step."""
+        is_in_step = self._loop.updating and not self.is_exact  # A site can save the state before its round.
+        return not (is_in_step or self._is_updating or (self._is_running and not self._is_waiting))
+
+    @property
+    def owes_update(self) -> bool:
+        """Whether the loop has skipped an update that other sites have taken."""
+        return self._early_step.is_owed
 
     @property
     def is_exact(self) -> bool:
@@ -185,6 +196,29 @@ class Runner:
                 self._end_step()
                 self._setup.events.after_step()
 
+    def end_skipped_update(self) -> None:
+        """End a step whose gradients the loop has averaged, and that it has then left without an update. Collective.
+
+        If other sites have taken that update, the step stays open, and the loop's next one gets the same mean.
+        """
+        step = self._early_step
+        self._prepared = False
+        self._scaler_prepared = False
+        if not (step.is_open and self._loop.updating):
+            step.is_open = False
+            step.is_outdated = False
+            return
+        sites = self._setup.elastic_group
+        with self._setup.guard():
+            if sites and self.stepper:
+                self.stepper.restore_settings()
+                if step.may_repeat and (step.repeats or not sites.membership.is_unanimous("skip", self.task.steps)):
+                    step.postpone()
+                    return
+            if self._setup.site_loop:
+                self._setup.site_loop.data.skipped_updates += 1
+            self._count_step(None)
+
     def skip_step(self) -> None:
         """Let a site's next step pass without training, with any round that is due in it. Collective."""
         assert self._setup.elastic_group is not None
@@ -199,6 +233,7 @@ class Runner:
 
         Return whether any rank has just replaced its weights by calling the module's `load_state_dict`.
         """
+        self._is_running = True
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
         if self._setup.elastic_group:
@@ -247,20 +282,31 @@ class Runner:
         `scaler` is the user's `GradScaler`, or None.
         """
         averages = self._capabilities.averages_gradients or self.is_exact
-        if not averages or self._loop.updating or self._scaler_prepared or self.has_ended:
+        self._end_outdated_step()
+        if not averages or self._has_begun or self._scaler_prepared or self.has_ended:
             return
         if scaler is not None and scaler.is_enabled():
             optimizer = self._optimizers[0]
             self._on_scaler_step(ScalerStep(scaler, optimizer, fused=is_fused(optimizer)))
             self._scaler_prepared = True
         else:
-            with self._setup.guard():
+            with self._setup.guard(is_whole=True):
                 self._begin_step()
             self._prepared = True
+        self._early_step.begin()
+
+    @property
+    def _has_begun(self) -> bool:
+        """Whether the strategy has prepared the gradients for the optimizer's next step."""
+        return self._loop.updating and not self._early_step.is_owed
+
+    def _end_outdated_step(self) -> None:
+        if self._early_step.is_outdated:
+            self.end_skipped_update()
 
     def state(self) -> dict[str, Tensor]:
         """Return a CPU copy of this rank's weights and strategy state for a checkpoint, without communicating."""
-        if self._is_waiting and self._setup.elastic_group:
+        if self._setup.elastic_group and (self._is_waiting or (self.is_exact and self._loop.updating)):
             with self.flat.using(slice(None)), self._setup.elastic_group.pausing() as replaced:
                 return collect_state(self.task, self.edits, built_in=self.built_in) | replaced
         self.flat.pull(freeze=False)
@@ -347,6 +393,7 @@ class Runner:
                 save=lambda: self._call_within_wait(events.save) if sites.has_news else None,
                 check_stop=lambda: self._call_within_wait(events.check_stop),
                 should_stop=lambda: events.should_stop(),
+                rescue=lambda: self._call_within_wait(events.rescue) if sites.has_news else None,
             )
             shapes = [p.shape for p in self.flat.parameters]
             embeddings = find_embeddings(self._setup.module, self.flat.parameters)
@@ -372,10 +419,13 @@ class Runner:
         If this process has meanwhile rejoined a fault-tolerant job and received the job's training state, restart the
         strategy from that state.
         """
+        was_running = self._is_running
+        self._is_running = True
         if self._setup.elastic_group:
             self.call_sites(self._resume)
         else:
             self._resume()
+        self._is_running = was_running
 
     def _call_within_wait(self, hook: Callable[[], None]) -> None:
         self._is_waiting = True
@@ -387,6 +437,7 @@ class Runner:
     # The hooks.
 
     def _on_scaler_step(self, step: ScalerStep) -> None:
+        self._end_outdated_step()
         prepared = self._scaler_prepared
         self._scaler_prepared = False
         self.end_steps(self._setup.open_step.end_before(step.optimizer))
@@ -399,7 +450,7 @@ class Runner:
             is_exact = self.is_exact
             if self.stepper and is_exact:  # One round has the gradients of all optimizers.
                 self.stepper.scaler = step.scaler
-                for optimizer in () if self._loop.updating else self._optimizers:
+                for optimizer in () if self._has_begun else self._optimizers:
                     overflow |= ScalerStep(step.scaler, optimizer, fused=is_fused(optimizer)).unscale()
             if not (self._setup.elastic_group and self._setup.open_step.has_begun):
                 self._begin_step(overflow=overflow)
@@ -413,10 +464,13 @@ class Runner:
                 self._count_step(step.optimizer)
 
     def _on_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self._end_outdated_step()
         prepared = self._prepared
         self._prepared = False
         self.end_steps(self._setup.open_step.end_before(optimizer))
-        if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
+        if prepared or self._has_begun:  # a subclass's step may call super().step(), which runs the hooks again
+            with self._setup.guard(is_whole=True):
+                self._begin_update()
             return None
         if is_creating_state(optimizer):
             return None
@@ -424,25 +478,34 @@ class Runner:
         if self.has_ended:
             return self._ignore_step(optimizer, closure)
         if closure is None:
-            with self._setup.guard():
+            with self._setup.guard(is_whole=True):
                 self._begin_step()
+                self._begin_update()
             return None
 
         def evaluate() -> Any:  # Lightning computes the gradients in the closure
             loss = closure()
-            with self._setup.guard():
+            with self._setup.guard(is_whole=True):
                 if self._prepared:  # the closure has called `average_gradients`
                     self._prepared = False
-                elif not self._loop.updating:
+                elif not self._has_begun:
                     self._begin_step()
                 elif self._loop.replaced:
                     raise UsageError(
                         "This optimizer evaluates its closure several times per step, which does not work with a "
                         "strategy that shares gradients. Use a strategy that averages weights, such as 'averaging'."
                     )
+                self._begin_update()
             return loss
 
         return args[:1], kwargs | {"closure": evaluate}
+
+    def _begin_update(self) -> None:
+        """Note that the optimizer is about to change the weights."""
+        if self.stepper and not self._is_updating:
+            self.stepper.check_gradient()
+        self._early_step.end()
+        self._is_updating = self._loop.updating
 
     def _ignore_step(self, optimizer: Optimizer, closure: Callable[[], Any] | None) -> Any:
         """Keep a step after the last round from making this worker's weights differ. Return the step's arguments."""
@@ -461,14 +524,17 @@ class Runner:
         with self._setup.guard():
             self._count_step(optimizer)
 
-    def _count_step(self, optimizer: Optimizer) -> None:
-        """Record that `optimizer` has stepped, and finish the strategy's step if every optimizer has now stepped."""
+    def _count_step(self, optimizer: Optimizer | None) -> None:
+        """Record that `optimizer` has stepped, and finish the strategy's step if every optimizer has now stepped.
+
+        None stands for a step whose update the loop has skipped.
+        """
         if not self._loop.updating:
             return
-        if len(self._optimizers) > 1:
+        if optimizer and len(self._optimizers) > 1:
             self.flat.freeze_among([p for group in optimizer.param_groups for p in group["params"]])
         is_site = self._setup.elastic_group is not None
-        is_complete = self._setup.open_step.add(optimizer if is_site else self)
+        is_complete = (is_site and not optimizer) or self._setup.open_step.add(optimizer if is_site else self)
         if is_complete or not is_site:
             self._end_step()
             self._setup.events.after_step()
@@ -482,6 +548,11 @@ class Runner:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         check_parameters(self._setup.module, self._optimizers, self._known_ids, has_loaded=self.edits.announced)
         self._setup.events.before_step(overflow)
+        if self.stepper and self._setup.site_loop and self._early_step.is_owed:
+            self._early_step.is_owed = False
+            self._setup.site_loop.data.repeat_step()
+            self.stepper.repeat()
+            return
         if self.stepper:
             self.stepper.adopt_received()
         self._step_kind = self._plan_step()
@@ -556,6 +627,9 @@ class Runner:
 
     def _end_step(self) -> None:
         """After the user's optimizer step, run the strategy until it requests the next batch."""
+        self._early_step.end()
+        self._is_running = True
+        self._is_updating = False
         comm = self._replicas.comm
         shard_group = self._replicas.shard_group
         if sites := self._setup.elastic_group:
@@ -583,6 +657,7 @@ class Runner:
                 shard_group.barrier()  # receives the error of another shard
             self.flat.pull(values=self._needs_weights)
         self.edits.record_exchange()
+        self._is_running = False
 
     def _reject_loaded_weights(self) -> None:
         """Raise a `UsageError` if `load_state_dict` has changed the module's weights during fault-tolerant training.

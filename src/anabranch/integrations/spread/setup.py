@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import torch
 from torch import nn
@@ -35,6 +35,13 @@ if TYPE_CHECKING:
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
+class Guard(Protocol):
+    """The context of all calls into a loop's strategy. An error ends the loop, and reaches the other ranks."""
+
+    def __call__(self, *, is_whole: bool = False) -> AbstractContextManager[None]:
+        """Return it. If an error within it leaves a state that `is_whole`, the loop is saved first."""
+
+
 @dataclass
 class LoopEvents:
     """The calls by which the runners reach `LoopProgress`, and while a site waits `LoopCheckpoints`."""
@@ -46,6 +53,7 @@ class LoopEvents:
     after_update: Callable[[], None] = lambda: None  # of each optimizer, which may not end the step
     after_step: Callable[[], None] = lambda: None
     save: Callable[[], None] = lambda: None
+    rescue: Callable[[], None] = lambda: None  # It saves before an error ends the loop, and raises none itself.
     check_stop: Callable[[], None] = lambda: None
     should_stop: Callable[[], bool] = lambda: False
 
@@ -72,7 +80,7 @@ class Setup:
     comm: Communicator
     steps_per_epoch: int | None
     buffers: BufferBroadcast
-    guard: Callable[[], AbstractContextManager[None]]
+    guard: Guard
     examples: int | None = None
     shard_group: "ShardGroup | None" = None
     elastic_group: "ElasticGroup | None" = None

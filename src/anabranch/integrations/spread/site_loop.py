@@ -3,18 +3,23 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from anabranch.strategies.multisite.site_loop import SiteLoop
+from anabranch.integrations.spread.place import DataPlace
+from anabranch.strategies.multisite.site_loop import LoopPlace, SiteLoop
 
 
 class UserSiteLoop(SiteLoop):
     """The loop of a site whose script has that `seed`. The other arguments are the attributes of `SiteLoop`.
 
     The site enters its job before the loop has a `LoopProgress`. Until then, it passes on what it has received.
+
+    Attributes:
+        data: Its place in the job's data.
     """
 
     def __init__(self, seed: int, *, has_common_end: bool, offers_state: bool) -> None:
         self.has_common_end = has_common_end
         self.offers_state = offers_state
+        self.data = DataPlace()
         self._received: Mapping[str, Any] = {}
         self._describe: Callable[[], Mapping[str, Any]] = lambda: self._received or {"seed": seed}
         self._read_rates: Callable[[], tuple[float, float]] = super().read_rates
@@ -31,6 +36,12 @@ class UserSiteLoop(SiteLoop):
 
     def is_normalized(self, parameter: int) -> bool:
         return self._is_normalized(parameter)
+
+    def read_place(self, step: int) -> LoopPlace:
+        return LoopPlace(*self.data.read(step))
+
+    def follow_place(self, step: int, place: float, *, is_member: bool) -> None:
+        self.data.follow(step, place, is_member=is_member)
 
     def describe(self) -> Mapping[str, Any]:
         return self._describe()

@@ -21,6 +21,8 @@ TOO_SLOW = "it cannot catch up with the rounds, which takes more than"
 """The start of the reason for which a transfer ends if the link is too slow. The bandwidth follows."""
 OTHER_DATA = "it had other data in the checkpoint from which the job has resumed"
 """The reason for which a member turns a new site away, which may have been meant to begin another job."""
+NO_MEMORY = "the member that should send it the state lacks the memory for a copy"
+"""The reason for which a member turns a newcomer away, which another member or a later try may serve."""
 OTHER_STATE = "it holds another state"
 """The reason with which a member drops itself, because its state is not the job's."""
 

@@ -109,6 +109,13 @@ class SiteStatus:
     progress: float | None = None
     """A mark that changes while its exchange advances. `StallTimer`, `RoundProtocol` -> `StallTimer`."""
 
+    ended_pass: list[float] | None = None
+    """The number of the last pass that its loop has ended, and the step at that end. `Polling` -> `Polling`."""
+    awaits: str | None = None
+    """The field that it needs from another site before it goes on. `Polling` -> `Polling`, `JobClient`."""
+    max_share: float | None = None
+    """The largest part of a batch that it takes. `Membership` -> `Membership`."""
+
     # The length of its training.
 
     total_steps: float | None = None

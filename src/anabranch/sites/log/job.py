@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from anabranch.sites.log.events import TOO_SLOW as TOO_SLOW  # deprecated
 from anabranch.sites.log.events import (
+    NO_MEMORY,
     Admit,
     Answer,
     Arrive,
@@ -39,6 +39,7 @@ from anabranch.sites.log.events import (
     encode,
     parse_event,
 )
+from anabranch.sites.log.events import TOO_SLOW as TOO_SLOW  # deprecated
 from anabranch.sites.log.events import identify_event as identify_event  # deprecated
 from anabranch.sites.log.pace import Effort, add_round
 from anabranch.sites.log.polls import Poll, add_answer
@@ -321,12 +322,13 @@ class Job:
     def choose_sender(self, candidate: str) -> str:
         """Return the member that should send the state to `candidate`, or "" if all are sending.
 
-        The first candidate gets the oldest that is free, and another after each failure of a link.
+        The first candidate gets the oldest that is free, and another after each failure of a link or of its sender.
         """
         busy = {transfer.sender for transfer in self.transfers.values()}
         free = [member for member in self.members if member not in busy]
         setback = self.get_setback(candidate)
-        turn = [*self.candidates, candidate].index(candidate) + (setback.times if setback.is_link else 0)
+        needs_another = setback.is_link or setback.reason == NO_MEMORY
+        turn = [*self.candidates, candidate].index(candidate) + (setback.times if needs_another else 0)
         return free[turn % len(free)] if free else ""
 
     def apply(self, event: Event) -> "Job":

@@ -24,6 +24,7 @@ _JITTER = 0.5  # over the number of timed steps, this is the further gain that a
 _NO_LOSS = 1.02  # Equal counts learn best, so they may take this much longer.
 _CLEAR_IMBALANCE = 1.5  # A change of speed may have spoiled k, so it cannot excuse such a difference.
 _WHOLE_COST = 1.1  # Whole microbatches may take this much longer than finer shares.
+_ROUNDING = 1e-9
 _SHORT_STEP_SECONDS = 0.1  # Nearly all of such a step may be fixed, and it costs little to find out.
 
 
@@ -84,8 +85,24 @@ def plan_division(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, m
     parts = max(known)
     unit = microbatch if microbatch < batch and batch % microbatch == 0 else 1
     is_finer_faster = unit > 1 and _is_finer_faster(batch, arrivals, least, unit)
-    counts = divide_batch(batch, arrivals, least, 1 if is_finer_faster and parts.may_be_apart else unit)
+    unit = 1 if is_finer_faster and parts.may_be_apart else unit
+    counts = _limit_counts(divide_batch(batch, arrivals, least, unit), arrivals, least, unit)
     return Division(counts, parts, is_finer_faster or Parts.WANTED in known)
+
+
+def _limit_counts(counts: dict[str, int], arrivals: Mapping[str, Arrival], least: int, unit: int) -> dict[str, int]:
+    """Return `counts` within each site's `max_share`. The others take the rest by their speeds, as far as they can."""
+    batch = sum(counts.values())
+    fewest = unit * math.ceil(least / unit)
+    fractions = {site: x.max_share if 0 < x.max_share < 1 else 1.0 for site, x in arrivals.items()}
+    limits = {site: max(fewest, unit * int(x * batch / unit + _ROUNDING)) for site, x in fractions.items()}
+    full = dict[str, int]()
+    while exceeding := [site for site, count in counts.items() if count > limits[site]]:
+        full |= {site: limits[site] for site in exceeding}
+        speeds = {site: float(max(1, count)) for site, count in counts.items() if site not in full}
+        rest = _divide(batch - sum(full.values()), speeds, least, unit) if speeds else {}
+        counts = {site: (full | rest)[site] for site in counts}
+    return counts
 
 
 def _is_finer_faster(batch: int, arrivals: Mapping[str, Arrival], least: int, unit: int) -> bool:

@@ -56,6 +56,7 @@ class StepClock:
         self._marks = dict[object, _Mark]()
         self._durations = deque[float](maxlen=_TIMED_STEPS)
         self._last_seconds = 0.0
+        self._has_stepped = False
         self._queued_steps = 0  # since the last round
         self._queued_seconds = 0.0
         self.restart()
@@ -78,7 +79,8 @@ class StepClock:
             return self._last_seconds
         self._skipped += 1 - fraction
         self._sized_steps += 1
-        is_first = not self._last_seconds
+        is_first = not self._has_stepped
+        self._has_stepped = True
         self._last_seconds = seconds
         if self._is_queued and not is_first:  # The first step loads and compiles the kernels.
             self._queued_steps += 1

@@ -11,6 +11,9 @@ FINISHED = "its training has ended"
 
 DIFFERENT_WEIGHTS = "its common weights differ"
 
+SURE, SHIFTED, NEW = range(3)
+"""The `doubt` of an arrival. A loop may step early once it has had extra batches, and a new one only estimates."""
+
 NO_ITEMS = 1e-9
 """The items of a step without any labels. In an arrival, 0 stands for a site that does not count them."""
 
@@ -55,6 +58,10 @@ class Arrival(NamedTuple):
     is `data_id`. Otherwise both are 0.
 
     In an exact step, the update `is_gradient`, and `share` is the step's examples over `batch`.
+
+    A user's own loop that splits its batches takes at most `max_share` of each, and is at that `place` in the data.
+    Either is 0 if it has none. The places of the sites with the least `doubt` hold. It has left out
+    `skipped_updates` of the job's exact steps.
     """
 
     step: int
@@ -82,6 +89,10 @@ class Arrival(NamedTuple):
     parts: float = 0.0
     data_size: float = 0.0
     data_id: float = 0.0
+    max_share: float = 0.0
+    place: float = 0.0
+    doubt: float = 0.0
+    skipped_updates: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -164,7 +175,15 @@ def _weigh_gradients(arrivals: Sequence[Arrival], examples: Sequence[float], ear
     """
     typical = statistics.median_low([each.norm for each in arrivals if _is_reference(each)] or [0])
     limit = _TOO_LARGE_FOR_ALL * max(1, typical, earlier_norm) if earlier_norm else math.inf
-    return [0.0 if x.norm > limit else x.weight * count for x, count in zip(arrivals, examples, strict=True)]
+    place = find_place(arrivals)
+    pairs = zip(arrivals, examples, strict=True)
+    return [0.0 if x.norm > limit or x.place not in (0, place) else x.weight * count for x, count in pairs]
+
+
+def find_place(arrivals: Collection[Arrival]) -> float:
+    """Return the job's place in the data at a round, or 0. A site that has skipped a batch is past it."""
+    ranks = [(not (x.share and x.weight), x.doubt, x.place) for x in arrivals if x.place]
+    return min(ranks)[-1] if ranks else 0.0
 
 
 def _is_reference(arrival: Arrival) -> bool:
@@ -197,8 +216,12 @@ def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
             reasons[index] = "it is at another step"
         elif header.arrival.is_gradient != leading.arrival.is_gradient:
             reasons[index] = "the job has changed to local steps"
+    counts = [(x.arrival.doubt == NEW, x.arrival.skipped_updates) for i, x in enumerate(headers) if i not in reasons]
+    for index, header in enumerate(headers):
+        if header.arrival.skipped_updates != min(counts)[1]:
+            reasons.setdefault(index, "its loop has not skipped the same updates as the others")
     punctual = {index: header for index, header in enumerate(headers) if index not in reasons}
-    if all(header.sample == leading.sample for header in punctual.values()):
+    if len({tuple(header.sample) for header in punctual.values()}) == 1:
         return reasons
 
     def rate(header: Header) -> tuple[int, bool, float]:

@@ -1,10 +1,12 @@
 """The warnings that a committed round gives to the user of a site."""
 
 import math
+from collections import Counter
 from collections.abc import Iterator
 
 from anabranch.sites.log.job import REGULAR, Commit, get_name
-from anabranch.sites.log.verdicts import FINISHED, Arrival, are_identical
+from anabranch.sites.log.verdicts import FINISHED, Arrival, are_identical, find_place
+from anabranch.utils.formatting import format_count
 
 _IDENTICAL_ROUNDS = 2  # One could be chance.
 _DRIFTING_ROUNDS = 2
@@ -13,7 +15,16 @@ _RATE_TOLERANCE = 0.15
 
 def list_rejected(commit: Commit) -> list[str]:
     """Return the IDs of the sites whose updates `commit` has left out, because they were not finite or too large."""
-    return [site for site, weight in commit.weights.items() if not weight and commit.arrivals[site].share]
+    misplaced = list_misplaced(commit)
+    left_out = [site for site, weight in commit.weights.items() if not weight and commit.arrivals[site].share]
+    return [site for site in left_out if site not in misplaced]
+
+
+def list_misplaced(commit: Commit) -> list[str]:
+    """Return the IDs of the sites whose gradients `commit` has left out, because they were those of other batches."""
+    place = find_place(commit.arrivals.values())
+    arrivals = commit.arrivals if commit.is_exact else {}
+    return [site for site, x in arrivals.items() if x.share and x.weight and x.place not in (0, place)]
 
 
 def list_dropped(commit: Commit) -> dict[str, str]:
@@ -39,6 +50,7 @@ class Remarks:
         self._streaks = dict[str, int]()
         self._has_reported_twin = False
         self._drifting_rounds = 0
+        self._misplaced = Counter[str]()
 
     def iter_warnings(self, commit: Commit) -> Iterator[str]:
         """Yield a sentence for each site whose part in `commit` is missing, redundant or at another rate."""
@@ -51,6 +63,13 @@ class Remarks:
                     "the batches from replica.prepare or replica.batches."
                 )
             yield warning
+        for name in map(get_name, list_misplaced(commit)):
+            self._misplaced[name] += 1
+            if (count := self._misplaced[name]).bit_count() == 1:  # ever more rarely
+                yield (
+                    f"Step {commit.step:,} lacks the examples of the site {name}, whose loop has skipped a batch or "
+                    f"accumulates differently. That has happened in {format_count(count, 'step')} so far."
+                )
         if not self._has_reported_twin and (twin := self._find_twin(commit)):
             self._has_reported_twin = True
             yield (

@@ -21,6 +21,7 @@ from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import (
+    NO_MEMORY,
     OTHER_DATA,
     OTHER_STATE,
     TOO_SLOW,
@@ -37,6 +38,7 @@ from anabranch.sites.log.events import (
 from anabranch.sites.log.job import Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Verdict, Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import compare_histories, get_last_rollback, merge_histories
+from anabranch.sites.log.verdicts import DIFFERENT_WEIGHTS
 from anabranch.sites.protocol.recovery import Recovery
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
@@ -52,6 +54,7 @@ SETTLE_SECONDS = 1.0  # Running sites restore their job to a restarted coordinat
 _UNREACHABLE_TIMEOUTS = 6
 _MAX_BACKOFF_TIMEOUTS = 30
 _MAX_LINK_SETBACKS = 3
+_DRIFT_ROUNDS = 200  # Rounding errors need far more rounds to part the weights again.
 _CONNECTION = "a connection to the site"
 _CHECKPOINT = "a site with a checkpoint"
 _REPLACED = "it was stalled, and was started again"
@@ -97,6 +100,9 @@ class Admission:
         self._warned = dict[str, object]()
         self._traced_place = ("", "")
         self._was_member = False
+        self._is_member = False
+        self._drifted_at: int | None = None  # the round in which its weights last differed from the others'
+        self._refusals = dict[str, str]()  # the reason of each that may not have reached the log, by its transfer
         self.recovery = Recovery(settings, self._client)  # first, since `settings` tells others that it has reported
         self._client.update_status(settings=settings.digest, position=position)
 
@@ -166,7 +172,7 @@ class Admission:
             return
         self._observe(job)
         for transfer in job.transfers.values():
-            if transfer.sender == self._site and transfer.name.startswith(_REFUSAL):  # Its `Cancel` was lost.
+            if transfer.sender == self._site and transfer.name in self._refusals:  # Its `Cancel` was lost.
                 self._post_refusal(transfer.name)
         newer = self._find_newer(job)
         seconds = self._measure("behind", job.attempt if newer else None)
@@ -213,6 +219,9 @@ class Admission:
             CommunicationError: The job has finished without the site, or a member cannot be reached.
         """
         self._observe(job)
+        if self._is_member and self._site not in job.members and not is_ending:
+            self._check_drift(job)
+        self._is_member = self._site in job.members
         place: Place = "outside"
         waiting_for = ""
         if has_caught_up or self._site not in job.transfers:
@@ -233,6 +242,21 @@ class Admission:
             self._timers.pop("unreachable", None)
         self._client.update_status(waits=self.is_outside and not is_ending and self._site not in job.transfers)
         return place
+
+    def _check_drift(self, job: Job) -> None:
+        """Raise a `UsageError` if `job` has just removed this site for its weights, soon after doing so before."""
+        if job.get_setback(self._site).reason != DIFFERENT_WEIGHTS:
+            return
+        earlier = self._drifted_at
+        self._drifted_at = self._position.round
+        if earlier is not None and 0 <= (rounds := self._position.round - earlier) <= _DRIFT_ROUNDS:
+            raise UsageError(
+                f"The weights of the site {get_name(self._site)} differ from the others' again, "
+                f"{format_count(rounds, 'round')} after they last did, so another transfer would not help. Its steps "
+                "are not those of the other sites. Give all the same optimizer and clipping, call "
+                "replica.average_gradients() before any change of the gradients, and let only the optimizer change "
+                "the weights. If all that holds, test this machine's memory."
+            )
 
     def withdraw(self) -> None:
         """Stop waiting for admission, until the next call of `request`."""
@@ -538,12 +562,18 @@ class Admission:
                 f"This site cannot join the job, because {setback.reason} from a member. Give it a faster link, or the "
                 "job longer rounds or a stronger compression. A job with too few sites waits for the transfer."
             )
+        if times and setback.reason == NO_MEMORY:
+            text = f"This site cannot join yet, because {NO_MEMORY}."
+            if times >= _MAX_LINK_SETBACKS + len(job.members):
+                raise CommunicationError(f"{text} Free some memory there, or start all sites together.")
+            self.warn("memory", True, f"{text} It tries again.")
         if setback.is_link and times >= _MAX_LINK_SETBACKS and not self._has_contributed:
             raise CommunicationError(
                 f"This site was removed from the job {times} times, at last because {setback.reason}. "
                 f"{self._peers.remedy}."
             )
-        free = 1 if setback.is_link else 2  # A failed link costs the members more than a site that exits.
+        # A failed link or copy costs the members more than a site that exits.
+        free = 1 if setback.is_link or setback.reason == NO_MEMORY else 2
         pause = min(2 ** min(setback.times - free, 10) - 1, _MAX_BACKOFF_TIMEOUTS) * self._client.timeout
         if self._measure("setback", setback.times) < pause:
             return f"the end of a pause of {pause:.0f} s, since this site was removed {setback.times} times in a row"
@@ -580,7 +610,7 @@ class Admission:
         name = get_name(site)
         advice = self.recovery.advise_new_start("here")
         if self.recovery.find_other_data([site]):
-            self._turn_away(site)
+            self.turn_away(site, OTHER_DATA)
             self.warn(
                 "refusal",
                 site,
@@ -597,18 +627,24 @@ class Admission:
         )
         return True
 
-    def _turn_away(self, site: str) -> None:
-        """Begin a transfer to the candidate `site` and cancel it, since only that records a reason in the job."""
+    def warn_of_memory(self) -> None:
+        """Tell the user that this site could not serve a newcomer."""
+        text = "This site lacks the memory to copy its state for a newcomer. It trains on, and that one tries again."
+        self.warn("copy", True, text)
+
+    def turn_away(self, site: str, reason: str) -> None:
+        """Begin a transfer to the candidate `site` and cancel it, since only that records a `reason` in the job."""
         job = self._client.job
         if job is None or self._settings.site_rank:
             return
-        name = f"{_REFUSAL}{site}"
+        name = f"{_REFUSAL}{site} {job.get_setback(site).times}"
+        self._refusals[name] = reason
         limit = self._settings.max_members
         self._client.post(Admit(group=job.group, site=site, sender=self._site, transfer=name, size=0, limit=limit))
         self._post_refusal(name)
 
     def _post_refusal(self, transfer: str) -> None:
-        self._client.post(Cancel(transfer=transfer, reason=OTHER_DATA, is_link=False))
+        self._client.post(Cancel(transfer=transfer, reason=self._refusals[transfer], is_link=False))
 
     def may_enter(self, job: Job, site: str) -> bool:
         """Return whether `site` holds the state of `job`, and so can take part in the current round.

@@ -139,7 +139,7 @@ class Exchanger:
         """
         trains_on = job.attempt == self._next_attempt and arrival.phase == REGULAR
         if trains_on and arrival.is_gradient and job.last:
-            expected = job.last.arrivals | {self._site: arrival}
+            expected = {site: x._replace(place=0) for site, x in (job.last.arrivals | {self._site: arrival}).items()}
             return weigh_updates(list(expected.values()), 0.0)[list(expected).index(self._site)]
         is_steady = len(set(self._weights)) == 1 and arrival.share == 1 and arrival.weight > 0
         return self._weights[0] if trains_on and is_steady and (arrival.items, arrival.terms) == self._counts else 0.0

@@ -16,6 +16,7 @@ from anabranch.sites.log.job import Job, Origin, Position, get_name, make_site_i
 from anabranch.sites.log.origins import Weights
 from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, SETTLE_SECONDS
 from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
+from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
 from anabranch.sites.transport.relay.tokens import Relay
@@ -113,7 +114,7 @@ class Lobby:
     def decide(self, defined: DefinedJob, *, splits: bool) -> bool:
         """Propose whether the `defined` job `splits` its batches, and return the decision, which may be another's."""
         client = self._client
-        began = client.system.now()
+        waited = WaitClock(client.system)
         job_id = defined.position.job_id
         while True:
             client.refresh()
@@ -123,7 +124,7 @@ class Lobby:
             if job and job.splits is not None:
                 return job.splits
             client.post(Decide(job_id=job_id, splits=splits))
-            check_wait(client, client.system.now() - began, self._limit, describe_coordinator(client))
+            check_wait(client, waited.read(), self._limit, describe_coordinator(client))
 
     def hand_over(self) -> None:
         """Keep the turn until the site's own processes have connected, and then disconnect."""
@@ -140,7 +141,7 @@ class Lobby:
     def _wait(self, find_obstacle: Callable[[Job], str]) -> DefinedJob | None:
         """Wait until the job is defined, or until `find_obstacle` names nothing to wait for."""
         client = self._client
-        began = client.system.now()
+        waited = WaitClock(client.system)
         reported = {_A_MOMENT}
         unread_since = client.clock
         while True:
@@ -164,7 +165,7 @@ class Lobby:
                     return DefinedJob(definition, job.position, is_running, job.origin.rollbacks, job.splits)
                 elif client.clock - unread_since > GRACE_TIMEOUTS * client.timeout:
                     raise make_definition_error("the coordinator does not have it")
-            seconds = client.system.now() - began
+            seconds = waited.read()
             obstacle = obstacle or _A_MOMENT
             if seconds > _REPORT_SECONDS and obstacle not in reported:
                 reported.add(obstacle)

@@ -80,7 +80,7 @@ class Mesh:
             each.start()
 
     def close(self) -> None:
-        """Close the links, which makes every pending wait raise a `RuntimeError`."""
+        """Close the links, which makes every pending wait raise a `LinkError`."""
         for each in self._links.values():
             each.close()
 

@@ -1,16 +1,20 @@
 """One process's part in what the sites agree on beside their rounds: the polls, the job's length and its batch.
 
 These waits never remove a site. They continue without one that has failed, has passed the step, or is busy otherwise.
+None is circular, because none is for a site that waits itself: in a later round, in another poll, or for this site.
 """
 
+import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.events import Answer, Close
+from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import REGULAR, Job, get_name
 from anabranch.sites.log.polls import MAX_VALUES
 from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
+from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import escape_unprintable, format_name_list
 from anabranch.utils.status import announce
@@ -21,18 +25,21 @@ Answers = dict[str, dict[str, float]]
 _PAUSE_SECONDS = 0.01
 _REPORT_SECONDS = 15.0
 _MAX_NAME = 200
+_RECIPE = "recipe"
+_ENDED_PASS = "ended_pass"
 
 
 class Polling:
-    """The polls of a site's first process with its `peers`.
+    """The polls of a site's first process with its `peers`, until the event `closed` is set.
 
     Attributes:
         should_stop: Function that tells whether a signal has asked this process to stop, which ends any wait.
     """
 
-    def __init__(self, peers: BasePeers) -> None:
+    def __init__(self, peers: BasePeers, closed: threading.Event) -> None:
         self.should_stop: Callable[[], object] = lambda: False
         self._peers = peers
+        self._closed = closed
         self._client = peers.client
         self._limit = read_join_seconds()
         self._step = -1
@@ -46,11 +53,13 @@ class Polling:
         seconds: float | None = None,
         *,
         is_binding: bool = False,
+        is_insistent: bool = False,
     ) -> Answers:
         """Return the `values` of all sites that call this for the same `kind` at the same `step`.
 
         Wait at most `seconds` for a site that makes no progress. Default: half of the limit on all waits. If the
-        result `is_binding`, a site that cannot learn it gets no answers, and otherwise its own.
+        result `is_binding`, a site that cannot learn it gets no answers, and otherwise its own. A poll that
+        `is_insistent` waits for the end of other polls at its step. No step may have two kinds of those.
         """
         if step != self._step:
             self._step = step
@@ -64,7 +73,7 @@ class Polling:
             local_answer = Answer(
                 site=self._peers.site, topic=topic, step=step, values=dict(entries[start:][:MAX_VALUES])
             )
-            result = self._run(local_answer, self._limit / 2 if seconds is None else seconds)
+            result = self._run(local_answer, self._limit / 2 if seconds is None else seconds, is_insistent)
             for site, texts in (result if result or is_binding else {local_answer.site: local_answer.values}).items():
                 with suppress(ValueError):
                     numbers = {names.get(name, name): float(text) for name, text in texts.items()}
@@ -99,17 +108,58 @@ class Polling:
         """
         client = self._client
         recipe: list[float] = list(own)
-        for job, waited in () if is_settled else self._follow():
-            live = [site for site in job.members if not self._peers.explain_failure(site)]
-            if published := [x for site in live if (x := client.get_heartbeat(site).status.recipe)]:
-                recipe = published[0]
-            if published or live[:1] in ([], [self._peers.site]):
-                break
-            check_wait(client, waited, self._limit, "the first site to name its loader")
-        client.update_status(recipe=recipe)
+        with self._awaiting(_RECIPE):
+            for job, waited in () if is_settled else self._follow():
+                live = [site for site in job.members if not self._peers.explain_failure(site)]
+                if published := [x for site in live if (x := client.get_heartbeat(site).status.recipe)]:
+                    recipe = published[0]
+                if published or live[:1] in ([], [self._peers.site]):
+                    break
+                check_wait(client, waited, self._limit, "the first site to name its loader")
+            client.update_status(recipe=recipe)
         return recipe
 
-    def _run(self, own: Answer, patience: float) -> dict[str, dict[str, str]]:
+    def end_pass(self, turn: int, step: int) -> None:
+        """Publish that this site's loop has ended the pass with the number `turn` at `step`."""
+        self._client.update_status(ended_pass=[turn, step])
+
+    def has_longer_pass(self, turn: int, step: int) -> bool:
+        """Call `end_pass`, and return whether another member takes a later step in that pass."""
+        self.end_pass(turn, step)
+        with self._awaiting(_ENDED_PASS):
+            for job, waited in self._follow():
+                others = [site for site in job.members if site != self._peers.site]
+                findings = {self._takes_later_step(job, site, turn, step) for site in others}
+                is_open = None in findings and waited < self._limit / 2
+                if self._peers.site not in job.members or not (is_open or True in findings):
+                    break
+                if True in findings:
+                    return True
+        return False
+
+    def _takes_later_step(self, job: Job, site: str, turn: int, step: int) -> bool | None:
+        """Return whether `site` goes past `step` in the pass `turn`, or None until that is known."""
+        status = self._client.get_heartbeat(site).status
+        arrival = job.arrivals.get(site)
+        ended_turn, ended_step = _get_ended_pass(status)
+        if self._peers.explain_failure(site) or status.is_interrupted:
+            return False
+        if ended_turn >= turn:
+            return ended_turn == turn and ended_step > step
+        # An arrival may be newer than the heartbeat, and belong to the next pass.
+        if (status.step or 0) > step or (arrival and arrival.step > step and status.exchanges == job.attempt):
+            return True
+        return False if arrival and arrival.phase != REGULAR and arrival.step <= step else None
+
+    @contextmanager
+    def _awaiting(self, field: str) -> Iterator[None]:
+        self._client.update_status(awaits=field)
+        try:
+            yield
+        finally:
+            self._client.update_status(awaits=None)
+
+    def _run(self, own: Answer, patience: float, is_insistent: bool) -> dict[str, dict[str, str]]:
         client = self._client
         is_reported = False
         for job, waited in self._follow():
@@ -121,7 +171,8 @@ class Polling:
             if poll is None or own.site not in poll.answers:
                 client.post(own)
                 continue
-            awaited = [site for site in job.participants if site not in poll.answers and self._may_come(job, site, own)]
+            absent = [site for site in job.participants if site not in poll.answers]
+            awaited = [site for site in absent if self._may_come(job, site, own.step, is_insistent=is_insistent)]
             if not awaited or waited > patience:
                 client.post(Close(topic=own.topic))
             elif waited > _REPORT_SECONDS and not is_reported:
@@ -130,14 +181,24 @@ class Polling:
                 announce(f"Waiting for the results of {names} at step {own.step:,}, for up to {patience:,.0f} s.")
         return {}
 
-    def _may_come(self, job: Job, site: str, own: Answer) -> bool:
+    def _may_come(self, job: Job, site: str, step: int, *, is_insistent: bool) -> bool:
         if self._peers.explain_failure(site) or (job.is_finished and site not in job.roster):
             return False
         arrival = job.arrivals.get(site)
-        is_in_later_round = arrival is not None and (arrival.phase != REGULAR or arrival.step > own.step)
-        is_elsewhere = any(site in x.answers and x.step >= own.step for x in job.polls.values() if not x.is_closed)
+        if arrival and (arrival.phase != REGULAR or arrival.step > step):
+            return False
+        first = step + 1 if is_insistent else step
+        if any(site in poll.answers and poll.step >= first for poll in job.polls.values() if not poll.is_closed):
+            return False
         status = self._client.get_heartbeat(site).status
-        return not (is_in_later_round or is_elsewhere or status.is_interrupted or (status.step or 0) > own.step)
+        return not (self._holds_up(status) or status.is_interrupted or (status.step or 0) > step)
+
+    def _holds_up(self, other: SiteStatus) -> bool:
+        """Return whether the site with the status `other` waits for a field that this one has yet to publish."""
+        own = self._client.status
+        if other.awaits == _RECIPE:
+            return not own.recipe
+        return other.awaits == _ENDED_PASS and _get_ended_pass(own)[0] < _get_ended_pass(other)[0]
 
     def _follow(self) -> Iterator[tuple[Job, float]]:
         """Yield the job at short intervals, with the seconds since any member took a step."""
@@ -145,16 +206,21 @@ class Polling:
         pause = client.system.make_event()  # The round in flight is the one thread that may call `client.wait`.
         steps = None
         since = client.clock
-        began = client.system.now()
-        while not self.should_stop():
+        outage = WaitClock(client.system)
+        while not (self.should_stop() or self._closed.is_set()):
             job = client.job
             if job and job.attempt and not client.is_unreachable:
                 if steps != (steps := [client.get_heartbeat(site).status.step for site in job.members]):
                     since = client.clock
-                began = client.system.now()
+                outage.restart()
                 yield job, client.clock - since
             elif client.status.finished:  # Nobody restores a finished job, and its model must not wait.
                 return
-            check_wait(client, client.system.now() - began, self._limit, describe_coordinator(client))
+            check_wait(client, outage.read(), self._limit, describe_coordinator(client))
             client.refresh()
             pause.wait(_PAUSE_SECONDS)
+
+
+def _get_ended_pass(status: SiteStatus) -> tuple[float, float]:
+    turn, step, *_ = [*(status.ended_pass or []), -1, 0]
+    return turn, step

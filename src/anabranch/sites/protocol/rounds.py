@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.events import Arrive, Drop, Vote
+from anabranch.sites.log.events import NO_MEMORY, Arrive, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position
 from anabranch.sites.protocol.activity import ActivityWatch
 from anabranch.sites.protocol.admission import Admission
@@ -38,6 +38,7 @@ from anabranch.sites.transport.direct.connections import Connections
 from anabranch.sites.transport.direct.peers import Peers
 from anabranch.sites.transport.direct.store_client import StoreClient
 from anabranch.sites.transport.relay.tokens import Relay
+from anabranch.utils.memory import is_out_of_memory
 
 
 class Committed(NamedTuple):
@@ -75,15 +76,17 @@ class RoundProtocol:
         self._workers = Workers(self._system, keeps_error=False)
         self._peers, connect = _open_path(settings, self._workers)
         self.client = self._peers.client
+        self.client.update_status(max_share=settings.max_share)  # Whoever sees the site's position must see this.
         self.admission = Admission(settings, position, self._peers)
         self.links = Links(settings, connect, self._workers)
         self.watcher = JobWatcher(self.client, self.admission, self.links, self._workers.closed)
         self.transfer = StateTransfer(settings, self._peers, self.admission, self.links, self.watcher, self._workers)
         self.exchanger = Exchanger(self._site, self.client, self._workers)
-        self.polling = Polling(self._peers)
+        self.polling = Polling(self._peers, self._workers.closed)
         self.activity = ActivityWatch(self.client)
         self._eviction = EvictionPolicy(settings, self._peers, self.watcher)
         self._failed_attempt = ""  # the last whose failure was logged
+        self._retried_attempt = ""  # the last that has failed for the memory that a transfer took
         self._client_seconds = 0.0  # the processor time of the client's thread
         self._round_client_seconds = 0.0  # the part of that within rounds
         self.client.on_poll = self._poll
@@ -295,6 +298,13 @@ class RoundProtocol:
         if isinstance(error, Mismatches):
             reasons = {job.members[index]: reason for index, reason in error.args[0].items()}
             self.client.post(Drop(attempt=job.attempt, sites=reasons))
+            return
+        if error and is_out_of_memory(error) and self.transfer.is_sending:  # Without its copy, the round may fit.
+            self.transfer.stop_sending(NO_MEMORY)
+            self.admission.warn_of_memory()
+            self._retried_attempt = job.attempt
+        if job.attempt == self._retried_attempt:
+            self.client.post(Drop(attempt=job.attempt, sites={}))
             return
         if len(job.members) == 1:
             if error:  # No link is involved, so another attempt would fail in the same way.

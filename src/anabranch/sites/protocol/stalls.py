@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from anabranch.errors import UsageError
 from anabranch.sites.protocol.mesh import Mesh
+from anabranch.sites.transport.base import LinkError
 from anabranch.sites.transport.client import JobClient
 
 _DIAGNOSIS_SECONDS = 1.0  # After a connection has broken, the heartbeats get this long to show whose fault it is.
@@ -57,12 +57,12 @@ class StallTimer:
     def has_failed(self, timeout: float) -> bool:
         """Return whether a connection has broken, or no site has made progress for `timeout` seconds.
 
-        An error that is not a network error is raised.
+        Any error but a `LinkError` is the site's own, and is raised.
         """
         now = self._client.clock
         if not self.future.done():
             return self.measure_stall() > timeout + self._client.slack
-        if not isinstance(self.future.exception(), RuntimeError | UsageError):
+        if not isinstance(self.future.exception(), LinkError):
             self.future.result()
             return False
         if self._failed_at is None:

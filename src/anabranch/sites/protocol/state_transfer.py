@@ -120,6 +120,11 @@ class StateTransfer:
         trace(self._client.process, "has copied its state of step %d for %s", state.steps, receiver)
         return partial(sender.start, self._workers, partial(self._links.connect_pair, receiver=receiver))
 
+    def stop_sending(self, reason: str) -> None:
+        """End the transfer from this process for that `reason`, and free its copy of the state."""
+        if sender := self._get_open_sender():
+            sender.cancel(reason)
+
     def forward_round(self, job: Job, make_mean: Callable[[], Mean | None]) -> None:
         """Pass the round that `job` has just committed on to this process's newcomer, if it has one."""
         if sender := self._get_open_sender():
@@ -253,7 +258,7 @@ class StateTransfer:
         if self._peers.explain_failure(transfer.sender):
             post_cancel(self._client, transfer.name, _FAILED)
         elif reception.has_failed(1.5 * self._client.timeout):  # A failed sender is found first, within one timeout.
-            if reception.future.done():  # Gloo's errors have no class of their own, so this may not be the link's.
+            if reception.future.done():
                 trace(self._client.process, "%s ends with %r", transfer.name, reception.future.exception())
             reason = self._peers.describe_link(transfer.sender, self._site)
             post_cancel(self._client, transfer.name, reason, is_link=True)

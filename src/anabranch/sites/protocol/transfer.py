@@ -26,7 +26,7 @@ from anabranch.comm.long_link import LongLink
 from anabranch.comm.torch.messages import DTYPES
 from anabranch.errors import CommunicationError
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.events import TOO_SLOW, Admit, Cancel
+from anabranch.sites.log.events import NO_MEMORY, TOO_SLOW, Admit, Cancel
 from anabranch.sites.log.job import Commit, Job, Position, get_size, is_sharded, parse_commit
 from anabranch.sites.protocol.mesh import Mesh, Route
 from anabranch.sites.settings import SiteSettings
@@ -34,6 +34,7 @@ from anabranch.sites.system import Workers
 from anabranch.sites.transport.base import BasePeers
 from anabranch.sites.transport.client import JobClient
 from anabranch.utils.formatting import format_bit_rate
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.zeros import is_zero
 
 NEAR_SECONDS = 1.0
@@ -132,6 +133,7 @@ class StateSender:
         self._mesh: Mesh | None = None
         self._is_admitted = False
         self._has_failed = False
+        self._lacks_memory = False
         self._mean_seconds = math.inf  # in which the last round was sent
         self._allowed_backlog = 0
 
@@ -176,6 +178,8 @@ class StateSender:
                 self.close()
         elif reason := self._peers.explain_failure(self.receiver):
             self.cancel(reason)
+        elif self._lacks_memory:
+            self.cancel(NO_MEMORY)
         elif self.is_closed:
             self.cancel("its transfer failed")
         elif self._has_failed:  # The receiver reports that, and can tell an exit from a broken link.
@@ -205,9 +209,11 @@ class StateSender:
         return self.receiver in job.transfers and job.transfers[self.receiver].name == self.name
 
     def _note_end(self, future: Future[None]) -> None:
+        error = future.exception()
+        self._lacks_memory = bool(error and is_out_of_memory(error))
         self._has_failed = True
         if not self.is_closed:
-            trace(self._client.process, "%s ends with %r", self.name, future.exception())
+            trace(self._client.process, "%s ends with %r", self.name, error)
 
     def _run(self, connect: Callable[[Job], Mesh], position: Position) -> None:
         if (job := self._await_admission()) is None:

@@ -9,6 +9,7 @@ from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import Job, get_name, get_site
 from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, Admission
 from anabranch.sites.protocol.links import Links
+from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
 from anabranch.utils.formatting import format_count, format_name_list
 
@@ -70,7 +71,7 @@ class JobWatcher:
         client = self._client
         job = None
         last_progress = None
-        progress_at = client.system.now()
+        idle = WaitClock(client.system)
         client.refresh()
         try:
             while not self._closed.is_set():
@@ -81,10 +82,10 @@ class JobWatcher:
                     progress = (job.position, steps, self._links.messages, self.list_received(job))
                     if progress != last_progress:
                         last_progress = progress
-                        progress_at = client.system.now()
+                        idle.restart()
                         self._progress_clock = client.clock
                     yield job
-                self.check_timeout(client.system.now() - progress_at)
+                self.check_timeout(idle.read())
         finally:
             client.is_busy = False
         raise CommunicationError("This site has left the training job, and cannot synchronize. Restart it to rejoin.")

@@ -17,6 +17,10 @@ SITE_CONNECTIONS = 128
 """The number of connections for data that the processes of a site divide. More would not fill a link any better."""
 
 
+class LinkError(RuntimeError):
+    """A connection to another site that has broken or was closed. Any other error in an exchange is the site's own."""
+
+
 class BasePeers(ABC):
     """One process's view of the other sites of a job, which it finds in the heartbeats of `client`.
 
@@ -82,7 +86,7 @@ class BaseConnections(ABC):
     """The connections over which this process exchanges data with its peers at the other sites of a training job.
 
     `processes` has the ID of one process of each site, including this `process`. With them, `name` is unique to these
-    connections in the job. Another thread may close them, which makes every pending wait raise a `RuntimeError`.
+    connections in the job. Another thread may close them, which makes every pending wait raise a `LinkError`.
 
     Attributes:
         sites: The IDs of the connected sites.

@@ -128,7 +128,7 @@ class JobClient(ABC):
         """The time between two heartbeats. It is longer while the same sites train on, since each costs a processor."""
         job = self.job
         is_steady = job and job.attempt != job.group and set(job.members) == {self._site, *job.roster}
-        if not is_steady or any(each.status.has_deadline for each in self.heartbeats.values()):
+        if not is_steady or self.status.awaits or any(each.status.has_deadline for each in self.heartbeats.values()):
             return self.least_beat_seconds
         return max(self.least_beat_seconds, min(self.timeout / _BEATS_PER_TIMEOUT, MAX_PROMPT_BEAT_SECONDS))
 

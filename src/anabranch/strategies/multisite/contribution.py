@@ -23,23 +23,27 @@ class StepNotes(NamedTuple):
         unused: The indices of the parameters without a gradient at any site that counts.
         overflow: Whether a `GradScaler` has found a gradient that is not finite at any site.
         settings: The numbers that a user's loop may change between steps, such as rates. The oldest site's hold.
+        is_undefined: Whether no site has a finite gradient.
     """
 
     unused: Sequence[int] = ()
     overflow: bool = False
     settings: Sequence[float] = ()
+    is_undefined: bool = False
 
 
 class Contribution(NamedTuple):
     """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
 
-    `examples` is the size of its batch, or 0 for the usual one.
+    `examples` is the size of its batch, or 0 for the usual one. A stepper that `checks_gradient` deals with one that is
+    not finite at any site, which is otherwise an error.
     """
 
     gradient: Tensor
     notes: StepNotes
     is_counted: bool
     examples: int = 0
+    checks_gradient: bool = False
 
 
 class Stepper(Protocol):

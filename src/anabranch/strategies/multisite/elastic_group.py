@@ -37,6 +37,7 @@ from anabranch.sites import (
     RoundFunction,
     SiteProcesses,
     State,
+    find_place,
     hash_text,
 )
 from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
@@ -146,6 +147,7 @@ class ElasticGroup:
         self._task = task
         self._chooser = None
         self._in_flight: Future[Any] | None = None
+        self._position_before_step: Tensor | None = None  # from the round of an exact step until its update
         self._is_ending = False
         self._first_step = task.steps
         task.sites = self
@@ -245,6 +247,7 @@ class ElasticGroup:
 
     def end_step(self, *, is_skipped: bool = False) -> None:
         """Count the step that the task has just taken or skipped. Collective."""
+        self._position_before_step = None
         self.steps.count(self._task.steps, is_skipped=is_skipped)
         self._trains_in_training_mode = self._module.training
         if self.fixed:  # Each step is a round.
@@ -393,6 +396,8 @@ class ElasticGroup:
             parts=float(share.parts.value) if share else 0.0,
             data_size=data_size,
             data_id=data_id,
+            max_share=self.membership.settings.max_share or 0.0,
+            **self.loop.read_place(steps)._asdict(),
         )
         choice = self._chooser.proposal if self._chooser else None
         proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, choice)
@@ -413,17 +418,21 @@ class ElasticGroup:
             self._finish_queued_work()
         result, weight = self.membership.finish_round(pending)
         self.interruption.end_round()
-        self._left_out = self._left_out + 1 if self.membership.is_left_out else 0
         last = self.membership.last
         result = self.statistics.take_from(result)
         result, is_skipped = self._kind.take_from(result, last) if last else (result, False)
         result = self._rows.take_from(result)
+        self._left_out = self._left_out + 1 if self.membership.is_left_out and weight else 0
         if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
         if self._left_out > _MAX_LEFT_OUT:
             raise _make_divergence_error(f"The last {self._left_out} updates of this site were", self._task.steps)
         if last:  # A loop of the user's has not advanced its schedule in skipped steps.
             self.learning_rate = max(last.arrivals.values(), key=lambda arrival: arrival.share).rate
+            place = find_place(last.arrivals.values())
+            self.loop.follow_place(self.steps.to_task_step(last.step), place, is_member=not pending.replay)
+        if self.is_exact:
+            self._position_before_step = self._position.clone()
         self._store_position()
         self._has_new_round = True
         return result, 0.0 if is_skipped else weight
@@ -510,6 +519,8 @@ class ElasticGroup:
         has_diverged = self.membership.processes.any(not weights.sum().isfinite())
         with self.input_lock:
             tensors = self.interruption.describe(is_ending=self._is_ending, has_diverged=has_diverged)
+            if self._position_before_step is not None:
+                tensors[MEMBERSHIP] = self._position_before_step
             needs_common = has_diverged or self.interruption.is_in_weights
             with swap_weights(weights, self.get_common_weights()) if needs_common else nullcontext():
                 yield tensors

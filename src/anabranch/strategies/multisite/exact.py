@@ -103,6 +103,7 @@ def take_exact_step(sites: "ElasticGroup", compress: str, residual: Tensor, batc
     contribution = stepper.compute(batch)
     has_mean, notes = average_gradient(sites, contribution, make_codec(compress), residual)  # 1 and 2
     step = stepper.apply(batch, contribution.gradient if has_mean else None, notes)  # 3
+    sites.exact.forget_mean()
     sites.follow_commit()
     return step
 
@@ -115,6 +116,7 @@ def average_gradient(
     span = sites.exact.span
     mean = SiteMean(sites, own.gradient, span, codec, 1, is_prompt=True, residual=residual, is_gradient=True)
     with sites.running(kind):
-        mean(own.gradient)
+        mean.begin(own.gradient)
+        sites.exact.keep_mean(mean.finish())
     last = sites.membership.last
     return bool(last and any(last.weights.values())) and not kind.notes.overflow, kind.notes

@@ -27,6 +27,7 @@ class ExactState:
         self._steps = steps
         self.stepper: Stepper | None = None
         self.received_optimizer: Mapping[str, Tensor] | None = None
+        self._restore_mean: Callable[[], None] | None = None
 
     def begin_task(
         self, task: Any, stepper: Stepper | None, parameters: int, processes: SiteProcesses, spans: Sequence[range]
@@ -41,6 +42,7 @@ class ExactState:
             spans: The list that its strategy fills with the ranges of its fragments.
         """
         self.stepper = stepper
+        self.forget_mean()
         self._task = task
         self._parameters = parameters
         self._processes = processes
@@ -50,6 +52,19 @@ class ExactState:
         """Return the round of the task's next step, to which the site adds its `own`. Collective."""
         notes = NotesExchange(own.notes, self._parameters, self._processes)
         return GradientRound(self._steps, self._task.steps, own, notes)
+
+    def keep_mean(self, restore: Callable[[], None]) -> None:
+        """Keep the function that stores the present step's mean in its gradient again, until `forget_mean`."""
+        self._restore_mean = restore
+
+    def restore_mean(self) -> None:
+        """Store the present step's mean in its gradient again. Collective."""
+        if self._restore_mean:
+            self._restore_mean()
+
+    def forget_mean(self) -> None:
+        """Free the mean of the step that has just been taken."""
+        self._restore_mean = None
 
     @property
     def span(self) -> range:

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from anabranch.sites import REGULAR, Arrival, Commit, Membership, StepClock, locate_share, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.notices import notice
 from anabranch.utils.shares import Parts
 
 _LEAST_ITEMS = 1e-3  # In an arrival, 0 stands for a site that counts none.
-_UNTIMED = Arrival(0, REGULAR, 1)
 
 
 class Work(NamedTuple):
@@ -58,6 +58,7 @@ class JobSteps:
         self._membership = membership
         self.skips_idle = skips_idle
         self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow
+        self._is_batch_smaller = False
         self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
 
@@ -129,7 +130,7 @@ class JobSteps:
         elif job.last and job.last.arrivals.keys() & set(job.members):
             self._divide_after(job.last)
         else:  # The job begins or resumes, and no round has these sites.
-            self._arrivals = dict.fromkeys(job.members, _UNTIMED)
+            self._arrivals = {site: self._describe_untimed(site) for site in job.members}
         self.divide_again()
 
     def divide_again(self) -> None:
@@ -230,7 +231,11 @@ class JobSteps:
             self._move_share(*self._locate_share())
 
     def _divide_after(self, commit: Commit | None) -> None:
-        self._arrivals = commit.arrivals if commit else {self._membership.settings.site: _UNTIMED}
+        site = self._membership.settings.site
+        self._arrivals = commit.arrivals if commit else {site: self._describe_untimed(site)}
+
+    def _describe_untimed(self, site: str) -> Arrival:
+        return Arrival(0, REGULAR, 1, max_share=self._membership.get_max_share(site))
 
     def _locate_share(self) -> tuple[int, ...]:
         """Return the arguments of `_move_share`, as numbers that the site's processes can share."""
@@ -239,10 +244,20 @@ class JobSteps:
         site = self._membership.settings.site
         counts, parts, wants_parts = plan_division(share.batch, self._arrivals, share.least, share.unit)
         positions = locate_share(counts, site)
+        self._report_smaller_batch(sum(counts.values()), share.batch)
         active = [each for each, count in counts.items() if count]
         before = active.index(site) if positions else 0
         is_whole = all(count % share.unit == 0 for count in counts.values())
         return positions.start, positions.stop, before, len(active), is_whole, parts.value, wants_parts
+
+    def _report_smaller_batch(self, taken: int, batch: int) -> None:
+        was_smaller = self._is_batch_smaller
+        self._is_batch_smaller = 0 < taken < batch
+        if self._is_batch_smaller and not was_smaller and self._membership.processes.rank == 0:
+            notice(
+                f"Because of max_share, the present sites take only {taken / batch:.0%} of each batch, so the result "
+                "differs from one site's. To wait for more sites instead, pass min_sites."
+            )
 
     def _begin_to_split(self, splits: object) -> None:
         if splits:

@@ -46,6 +46,7 @@ def open_site(
     may_start: bool = True,
     start_sites: int | None = None,
     history: SiteHistory | None = None,
+    max_share: float | None = None,
 ) -> Membership:
     """Begin to connect the site `name`, which trains with `strategy`, and return its membership. Collective.
 
@@ -79,6 +80,10 @@ def open_site(
         may_start=may_start,
         start_sites=start_sites or 1,
         history=history or SiteHistory(),
+        max_share=max_share,
     )
     # If this site starts the job, its token becomes the job's ID.
-    return Membership(settings, Position(int(token, 16), 0, 0), processes, record)
+    membership = Membership(settings, Position(int(token, 16), 0, 0), processes, record)
+    if processes.rank == 0:
+        membership.wake_lock.acquire()
+    return membership

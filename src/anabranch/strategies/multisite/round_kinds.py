@@ -64,11 +64,12 @@ class GradientRound:
         self._taken = taken
         self._own = own
         self._notes = notes
+        self._is_undefined = False
 
     @property
     def notes(self) -> StepNotes:
         """The notes of all sites, once the round is over."""
-        return self._notes.result
+        return self._notes.result._replace(is_undefined=self._is_undefined)
 
     def begin(self, x: Tensor) -> int:
         return self._taken + 1  # A checkpoint needs nothing of this round, since it has the state before the step.
@@ -84,4 +85,6 @@ class GradientRound:
 
     def take_from(self, outcome: Any, commit: Commit) -> tuple[Any, bool]:
         result = self._notes.take_from(outcome)
-        return result, self.notes.overflow or not any(each.share for each in commit.arrivals.values())
+        is_skipped = self.notes.overflow or not any(each.share for each in commit.arrivals.values())
+        self._is_undefined = self._own.checks_gradient and not (is_skipped or any(commit.weights.values()))
+        return result, is_skipped or self._is_undefined

@@ -24,6 +24,14 @@ class TaskPlace(NamedTuple):
     spare_bytes: int = 0
 
 
+class LoopPlace(NamedTuple):
+    """The fields of an `Arrival` by which the sites find out that a user's loop has skipped something."""
+
+    place: float = 0.0
+    doubt: float = 0.0
+    skipped_updates: float = 0.0
+
+
 class SiteLoop:
     """The loop that trains a site's task. `train` and `spread` each override what applies to them.
 
@@ -48,6 +56,13 @@ class SiteLoop:
 
     def receive(self, description: Mapping[str, Any]) -> None:
         """Take such a `description` from the site whose state this one has received."""
+
+    def read_place(self, step: int) -> LoopPlace:  # noqa: ARG002
+        """Return the loop's place for the round at `step`, which now begins."""
+        return LoopPlace()
+
+    def follow_place(self, step: int, place: float, *, is_member: bool) -> None:
+        """Take the job's `place` in the data from the round at `step`, in which the site `is_member` or follows."""
 
     def is_normalized(self, parameter: int) -> bool:  # noqa: ARG002
         """Return whether the steps of the parameter with that index are independent of its gradient's scale."""

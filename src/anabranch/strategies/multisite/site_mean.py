@@ -146,14 +146,14 @@ class SiteMean:
     def serve(self) -> None:
         """Do nothing, because the round needs no help from training."""
 
-    def finish(self) -> None:
-        """Wait until the round is committed, and store its mean in the input."""
+    def finish(self) -> Callable[[], None]:
+        """Wait until the round is committed, and store its mean in the input. Return a function that repeats that."""
         assert self._pending is not None
         staged, pending = self._pending
         self._pending = None
         outcome, weight = self._group.finish_round(pending)
         if not (weight and outcome):  # An exact step is skipped, or has only this site.
-            return
+            return lambda: None
         x = staged.wait() if isinstance(outcome, Replay) else staged.host
         parts: list[_Part] = outcome
         if isinstance(outcome, Replay):
@@ -167,12 +167,19 @@ class SiteMean:
         complete = None
         if processes.has_copies and processes.any(is_smaller):
             complete = processes.join_copies
-        _scatter(x, [(part.slices, part.values) for part in parts], weight, complete)
+        store = partial(_scatter, x, [(part.slices, part.values) for part in parts], weight, complete)
+        store()
         self._group.end_mean(x, self._span)
         staged.send_back()
         residuals = [(part.slices, part.residual) for part in parts if part.residual is not None]
         if residuals:
             _scatter(self.error, residuals, 1, complete)
+
+        def store_again() -> None:
+            store()
+            staged.send_back()
+
+        return store_again
 
     def _average(
         self, route: Route | None, x: Tensor, weight: float, *, keeps_messages: bool, is_prompt: bool

@@ -154,7 +154,11 @@ class CheckpointManager:
 
     def has_failed(self) -> bool:
         """Return whether the checkpoint in flight is known to have failed. `save` and `finish` then raise the error."""
-        return self._in_flight is not None and self._in_flight[0].has_failed()
+        return not self._is_site and self._in_flight is not None and self._in_flight[0].has_failed()
+
+    @property
+    def _is_site(self) -> bool:
+        return self.describe_job is not None
 
     def continue_after_newest(self) -> None:
         """Make the numbering of new checkpoints continue from the newest checkpoint on disk.
@@ -165,18 +169,20 @@ class CheckpointManager:
             self.wait_locally()
             self._number = get_newest_number(self.folder.checkpoints)
 
-    def save(self, progress: Progress, state: TaskState, comm: Communicator, *, wait: bool = True) -> None:
+    def save(
+        self, progress: Progress, state: TaskState, comm: Communicator, *, wait: bool = True, is_last: bool = True
+    ) -> None:
         """Write a checkpoint and delete outdated ones. All ranks must call this method, with FSDP all of their parts.
 
         If no rank sets `wait`, a copy of `state` is written in the background. A failed write leaves earlier
-        checkpoints intact.
+        checkpoints intact. A site only warns of it and trains on, unless it `is_last`.
 
         Raises:
             StorageError: A rank could not write this checkpoint or the previous one.
         """
         assert self.folder is not None
         start, in_background = time.monotonic(), self._in_flight[0].seconds if self._in_flight else 0.0
-        self.finish()
+        self.finish(may_fail=self._is_site)
         writers = _Writers(comm, self._sharding.comm if self._sharding else None)
         tensors = trim_zeros(state.tensors, filter(may_have_placeholders, state.tensors))
         is_trimmed = len(tensors) > len(state.tensors)
@@ -185,6 +191,7 @@ class CheckpointManager:
         labeled = [name for name in state.tensors if state.scopes.get(name) == "replicated"] if comm.size > 1 else []
         record = {
             "wait": wait,
+            "is_last": is_last,
             "is_trimmed": is_trimmed,
             "digests": {name: compute_digest(state.tensors[name]) for name in labeled},
         }
@@ -209,7 +216,7 @@ class CheckpointManager:
         self._in_flight = write, writers
         if plan["wait"]:
             write.run(files)
-            self.finish()
+            self.finish(may_fail=self._is_site and not plan["is_last"])
         else:
             write.start(files)
         self._saved_at = time.monotonic()
@@ -219,17 +226,21 @@ class CheckpointManager:
             if writers.rank == 0:
                 logger.info(f"A checkpoint takes {duration:.0f} s, so one is now written every {self._interval:.0f} s.")
 
-    def finish(self) -> None:
+    def finish(self, *, may_fail: bool = False) -> None:
         """Wait until the checkpoint in flight, if any, is published. All ranks that saved it must call this method.
 
         Raises:
-            StorageError: A rank could not write it.
+            StorageError: A rank could not write it. If it `may_fail`, that is only a notice.
         """
         if self._in_flight is None:
             return
         (write, writers), self._in_flight = self._in_flight, None
         if problem := writers.decide(write.wait(), write.conclude):
-            raise StorageError(problem)
+            if not may_fail:
+                raise StorageError(problem)
+            if writers.rank == 0:
+                notice(f"A checkpoint was not saved. {problem} This site trains on, and tries again later.")
+            return
         self._published_at = write.began_at
         if writers.rank == 0:
             self._has_reported_size = self._has_reported_size or _report_large_size(write.final)
@@ -256,7 +267,7 @@ class CheckpointManager:
             first = records[rank % parts]["digests"]
             if names := [name for name, digest in record["digests"].items() if first.get(name) == digest]:
                 replicated[get_rank_file(rank)] = names
-        flags = {name: any(each[name] for each in records) for name in ("wait", "is_trimmed")}
+        flags = {name: any(each[name] for each in records) for name in ("wait", "is_last", "is_trimmed")}
         return {"number": self._number + 1, "replicated": replicated, **flags}
 
     def _select_model_tensors(self, folder: RunDirectory) -> dict[str, Tensor]:

@@ -28,7 +28,7 @@ class LightningLosses:
     def _train(self, training_step: Any, *args: Any, **kwargs: Any) -> Any:
         output = training_step(*args, **kwargs)
         if self._weights.wants_loss:
-            self._weights.read(read_reduction(_get_loss(output)))
+            self._weights.read(read_reduction(get_loss(output)))
         return output
 
     @contextmanager
@@ -44,19 +44,24 @@ class LightningLosses:
     def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any]) -> None:  # noqa: ARG002
         trainer = self._trainer
         module = trainer.lightning_module
-        takes_index = len(inspect.signature(self._training_step).parameters) > 1
-        index = [trainer.fit_loop.epoch_loop.batch_idx + 1] if takes_index else []
         weights.begin_part(part)
         for microbatch in part.microbatches:
             weights.begin_microbatch(microbatch, 1 / len(part.microbatches))
-            batch = trainer.precision_plugin.convert_input(microbatch.inputs)
-            batch = trainer.strategy.batch_to_device(compat.prepare_transfer(module, batch), dataloader_idx=0)
+            arguments = self.list_arguments(microbatch.inputs, trainer.fit_loop.epoch_loop.batch_idx + 1)
             with trainer.precision_plugin.train_step_context():
-                loss = _get_loss(self._training_step(batch, *index))
+                loss = get_loss(self._training_step(*arguments))
             weights.read(read_reduction(loss))
             if loss is not None:
                 module.backward(loss)
 
+    def list_arguments(self, inputs: Any, index: int) -> list[Any]:
+        """Return the arguments of `training_step` for a microbatch with those `inputs`, as Lightning prepares them."""
+        trainer = self._trainer
+        batch = compat.prepare_transfer(trainer.lightning_module, trainer.precision_plugin.convert_input(inputs))
+        takes_index = len(inspect.signature(self._training_step).parameters) > 1
+        return [trainer.strategy.batch_to_device(batch, dataloader_idx=0), *([index] if takes_index else [])]
 
-def _get_loss(output: Any) -> Any:
+
+def get_loss(output: Any) -> Any:
+    """Return the loss in the `output` of a training step, or None if it has none."""
     return output.get("loss") if isinstance(output, Mapping) else output

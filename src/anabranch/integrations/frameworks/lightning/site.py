@@ -73,6 +73,13 @@ class LightningSite:
         for callback in trainer.checkpoint_callbacks:
             if getattr(callback, "monitor", None) and hasattr(callback, compat.SKIPS_SAVING):
                 attachment.intercept(callback, compat.SKIPS_SAVING, lambda check, x: check(x) or self._is_late)
+        if folder := getattr(trainer.checkpoint_callback, "dirpath", None):
+            job.save_on_failure(lambda: int(trainer.global_step), lambda: self._save_checkpoint(folder))
+
+    def _save_checkpoint(self, folder: str) -> str:
+        path = f"{folder}/interrupted.ckpt"
+        self._trainer.save_checkpoint(path)
+        return path
 
     @property
     def _is_behind(self) -> bool:
@@ -106,7 +113,7 @@ class LightningSite:
             loaders.flattened = [_Repeated(loader, min(limit, length), length) for loader, limit in pairs]
             loaders.limits = length
             self._attachment.replace(self._fit, "max_batches", length)
-            if isinstance(trainer.val_check_interval, float):
+            if isinstance(getattr(trainer, "val_check_interval", None), float):
                 self._attachment.replace(trainer, "val_check_batch", max(1, int(length * trainer.val_check_interval)))
         # Lightning has already begun a pass. A loader that has restored its own position must keep that.
         has_position = self._fit.restarting and any(hasattr(each, "load_state_dict") for each in loaders.flattened)

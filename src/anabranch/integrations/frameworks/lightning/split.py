@@ -1,23 +1,26 @@
 """Split batches in Lightning's `Trainer`.
 
 Lightning finds the end of a step by the index of its batch. So the microbatches of this process take the last indices
-of each step, and the earlier ones are only counted.
+of each step, and the earlier ones are only counted. If a lack of memory has made more microbatches than indices, the
+further ones follow a backward pass.
 """
 
 import inspect
 import math
+from collections import deque
+from functools import partial
 from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
-from anabranch.integrations.feed.cutting import StepPart
+from anabranch.integrations.feed.cutting import Microbatch, StepPart
 from anabranch.integrations.feed.recipe import FirstSite, propose_recipe
 from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer
-from anabranch.integrations.frameworks.lightning.losses import LightningLosses
+from anabranch.integrations.frameworks.lightning.losses import LightningLosses, get_loss
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 
 
@@ -37,6 +40,9 @@ class LightningSplit:
         self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
         self._step = -1
         self._part = StepPart((), 0)
+        self._queue = deque[Microbatch]()  # those of the part that have yet to be computed
+        self._index = 0  # that of the running batch
+        self._later_indices = 0  # those of its step that follow it
         self.done = False
         self.step_examples = 0.0
         self.epoch_examples = 0.0
@@ -49,7 +55,11 @@ class LightningSplit:
         own = FirstSite(processes=trainer.world_size)
         self._loader = feed.open(self._source, self._own, self._find_limit(), own, job.stored_first)
         attachment.undo.callback(lambda: self._loader.close())
-        feed.check_parts(LightningLosses(attachment, trainer, feed.weights))
+        self._losses = LightningLosses(attachment, trainer, feed.weights)
+        feed.check_parts(self._losses)
+        self._training_step = trainer.strategy.training_step
+        attachment.intercept(trainer.strategy, "training_step", self._run_forward)
+        attachment.intercept(trainer.strategy, "backward", self._run_backward)
         recipe = self._loader.order.recipe
         if self._own.batch != recipe.batch:
             job.keep_stored_epochs()
@@ -100,16 +110,21 @@ class LightningSplit:
         index, indices = self._locate()
         if self._step != trainer.global_step:
             self._step = trainer.global_step
-            part = self._loader.read(0, self._step)
-            self._feed.prepare_part(part, self._loader)
-            self._feed.count_part(part)
-            self._part = part
+            part = self._feed.run_within_memory(self._loader, self._read_part, self._read_part)
             self.step_examples = part.items
             self.epoch_examples += self.step_examples
             if len(part.microbatches) < len(indices):  # Lightning does this only at the first index.
                 trainer.lightning_module.on_before_zero_grad(trainer.optimizers[0])
                 trainer.lightning_module.optimizer_zero_grad(trainer.current_epoch, index, trainer.optimizers[0])
-        return index >= indices.stop - len(self._part.microbatches)
+        return index >= indices.stop - len(self._queue)
+
+    def _read_part(self) -> StepPart:
+        part = self._loader.read(0, self._step)
+        self._feed.prepare_part(part, self._loader)
+        self._feed.count_part(part)
+        self._part = part
+        self._queue = deque(part.microbatches)
+        return part
 
     def ends_epoch(self) -> bool:
         """Return whether the trainer's next index is the last of its epoch."""
@@ -123,13 +138,48 @@ class LightningSplit:
 
     def __next__(self) -> tuple[Any, int, int]:
         index, indices = self._locate()
+        self._index = index
+        self._later_indices = indices.stop - index - 1
+        self.done = self.ends_epoch()
+        return self._begin_microbatch(), index, 0
+
+    def _begin_microbatch(self) -> Any:
+        """Give the following gradients the weight of the next microbatch, and return its inputs."""
         part = self._part
-        microbatch = part.microbatches[index - indices.stop]
+        microbatch = self._queue.popleft()
         # Lightning divides each loss by its accumulation, even in a short step.
         scale = self._trainer.accumulate_grad_batches * part.origins / (len(part.microbatches) * self._origins)
         self._feed.begin_microbatch(microbatch, scale)
-        self.done = self.ends_epoch()
-        return microbatch.inputs, index, 0
+        return microbatch.inputs
+
+    def _compute_next(self) -> Any:
+        arguments = self._losses.list_arguments(self._begin_microbatch(), self._index)
+        return compat.call_training_step(self._trainer.lightning_module, partial(self._training_step, *arguments))
+
+    def _run_forward(self, training_step: Any, *args: Any, **kwargs: Any) -> Any:
+        def restart() -> Any:
+            self._read_part()
+            return self._compute_next()
+
+        return self._feed.run_within_memory(self._loader, partial(training_step, *args, **kwargs), restart)
+
+    def _run_backward(self, backward: Any, loss: Any, *args: Any, **kwargs: Any) -> Any:
+        def compute_surplus() -> None:
+            while len(self._queue) > self._later_indices:
+                if (further := get_loss(self._compute_next())) is not None:
+                    backward(further / self._trainer.accumulate_grad_batches, *args, **kwargs)
+
+        def run() -> Any:
+            result = backward(loss, *args, **kwargs)
+            compute_surplus()
+            return result
+
+        def restart() -> Any:
+            self._read_part()
+            compute_surplus()
+            return loss
+
+        return self._feed.run_within_memory(self._loader, run, restart)
 
 
 def _find_source(trainer: Any) -> ExampleSource:
@@ -140,6 +190,8 @@ def _find_source(trainer: Any) -> ExampleSource:
         problem = "training_step reads them itself. Let it take a batch"
     elif any(isinstance(x, find_classes("callbacks.GradientAccumulationScheduler")) for x in trainer.callbacks):
         problem = "a GradientAccumulationScheduler changes their size. Use accumulate_grad_batches"
+    elif not hasattr(trainer, "val_check_interval"):
+        problem = "each would validate by its own clock. Give val_check_interval as a number"
     else:
         return ExampleSource(loaders.iterables, trainer.world_size)
     raise UsageError(f"The sites cannot divide the batches, because {problem}, or remove split_batches.")

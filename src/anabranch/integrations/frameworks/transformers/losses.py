@@ -25,6 +25,7 @@ from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.models.trial import training_on_trial
 from anabranch.seeding import private_generators
 from anabranch.sites import SiteProcesses
+from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 
 _IGNORED_LABEL = -100
@@ -148,6 +149,8 @@ class TrainerLosses:
             try:
                 self._measured = self._measure_scale(part.microbatches[0].inputs, tokens)
             except Exception as error:  # A user's code may raise anything.
+                if is_out_of_memory(error):  # Training on the same microbatch would fail too.
+                    raise
                 self._measured = assumed
                 notice(
                     f"A trial pass has failed ({type(error).__name__}), so the sites assume that the loss is divided "

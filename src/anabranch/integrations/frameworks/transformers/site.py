@@ -19,6 +19,7 @@ from anabranch.integrations.compat import (
     LAST_LOGGED_STEP,
     LOG_SAVE_EVALUATE,
     RUN_EPOCH,
+    SAVE_CHECKPOINT,
     get_output_folder,
     scale_total_loss,
 )
@@ -77,6 +78,16 @@ class TrainerSite:
         attachment.wrap(trainer, "evaluate", self._evaluating)
         attachment.wrap(trainer, LOG_SAVE_EVALUATE, self._deciding)
         attachment.wrap(trainer, FINALIZE_TRAINING, self._ending)
+        if trainer.args.save_strategy != "no":
+            job.save_on_failure(lambda: int(trainer.state.global_step), self._save_checkpoint)
+
+    def _save_checkpoint(self) -> Path:
+        trainer = self._trainer
+        name = f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}"
+        path = Path(get_output_folder(trainer, self._call.trial), name)
+        if not path.exists():
+            getattr(trainer, SAVE_CHECKPOINT)(trainer.model_wrapped, self._call.trial)
+        return path
 
     # The length.
 
@@ -159,7 +170,11 @@ class TrainerSite:
                 unread: Any = range(arguments["steps_in_epoch"])
                 arguments["train_dataloader"] = DataLoader(unread)
             self._has_skipped_in_epoch = False
-            run_epoch(**arguments)
+            try:
+                run_epoch(**arguments)
+            except BaseException:  # The trainer tells no callback.
+                self._attachment.rescue()
+                raise
             return
         self._skip(min(end, reached) - trainer.state.global_step)
         if trainer.control.should_training_stop:  # The last evaluation and checkpoint are still due.

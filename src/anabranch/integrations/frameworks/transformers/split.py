@@ -6,10 +6,11 @@ but the last are padding, and the last is this process's `StepPart`.
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import torch
 import transformers
@@ -30,6 +31,8 @@ from anabranch.utils.notices import notice
 
 STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
 """Whether the Trainer ends a step with the last microbatch of a stream, even if it has counted too few."""
+
+T = TypeVar("T")
 
 _LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
 
@@ -86,13 +89,23 @@ class TrainerSplit:
 
     def get_batches(self, count: int) -> tuple[list[Any], Any]:
         """Return `count` entries for the trainer's next step, and the tokens that it passes to their losses."""
+        prepare = partial(self._prepare_part, count)
+        part, tokens = self._run_within_memory(prepare, prepare)
+        return pad_step([part], count), tokens
+
+    def _run_within_memory(self, work: Callable[[], T], restart: Callable[[], T]) -> T:
+        if self._trainer.args.auto_find_batch_size:  # The trainer starts again by itself.
+            return work()
+        return self._feed.run_within_memory(self._loader, work, restart)
+
+    def _prepare_part(self, count: int) -> tuple[StepPart, Any]:
         part, tokens = self._losses.load(self._read_step(count))
         is_alone = self._feed.share.fraction == 1 and self._is_like_first and not part.is_cut
         self._scale = self._losses.find_scale(part, tokens, is_alone=is_alone or self._own.group > 1)
         part, tokens = self._losses.weigh(part, tokens, self._scale, self._load_whole)
         self._feed.prepare_part(part, self._loader)
         self._feed.count_part(part)
-        return pad_step([part], count), tokens
+        return part, tokens
 
     def _load_whole(self) -> list[Any]:
         return [each.inputs for each in self._whole_loader.read(0, self._trainer.state.global_step).microbatches]
@@ -113,7 +126,11 @@ class TrainerSplit:
             return training_step(model, part, *args, **kwargs)
         trainer = self._trainer
         tokens = args[0] if args else kwargs.get("num_items_in_batch")
-        total = self._losses.train(model, part, tokens, self._scale, self._feed.weights)
+
+        def train(part: StepPart, tokens: Any) -> Tensor:
+            return self._losses.train(model, part, tokens, self._scale, self._feed.weights)
+
+        total = self._run_within_memory(partial(train, part, tokens), lambda: train(*self._prepare_part(1)))
         count = self._feed.weights.count()
         self._logged.append((trainer.state.global_step, total, count.items if count.terms is None else count.terms))
         if part.ends_pass and not self._source.length:

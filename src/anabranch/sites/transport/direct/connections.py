@@ -1,8 +1,9 @@
 """Gloo connections between the sites of a training job."""
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any, cast
@@ -13,12 +14,25 @@ from torch.distributed import Store, Work
 from anabranch.comm.long_link import MAX_CONNECTIONS, LinkMeter, choose_connections
 from anabranch.comm.torch.group import GLOO_TIMEOUT, ProcessGroup, Rendezvous, disconnect
 from anabranch.comm.torch.link import GlooLink
+from anabranch.errors import UsageError
 from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.system import Workers
-from anabranch.sites.transport.base import BaseConnections
+from anabranch.sites.transport.base import BaseConnections, LinkError
 from anabranch.sites.transport.direct.peers import Peers
+from anabranch.utils.memory import is_out_of_memory
 
 _CLOSED = "The connections to the other sites were closed."
+
+
+@contextmanager
+def _calling_gloo() -> Iterator[None]:
+    """Give Gloo's errors the class of a failed link, since they have none of their own."""
+    try:
+        yield
+    except (RuntimeError, UsageError) as error:  # The second comes from a rendezvous that fails.
+        if is_out_of_memory(error):
+            raise
+        raise LinkError(str(error)) from error
 
 
 class Connections(BaseConnections):
@@ -72,22 +86,25 @@ class Connections(BaseConnections):
         # It must stay alive while Gloo calls it.
         store = _PeerStore(peers, f"{self.name} {self.ranks}", host, others, self._closed)
         rendezvous = Rendezvous(store, self.rank(), self.size(), host, peers.client.timeout)
-        return peers.network.make_group(rendezvous, str(number))
+        with _calling_gloo():
+            return peers.network.make_group(rendezvous, str(number))
 
     def _get_group(self, tag: int) -> ProcessGroup:
         if not (groups := self._groups):
-            raise RuntimeError(_CLOSED)
+            raise LinkError(_CLOSED)
         return groups[tag % self._count].result()
 
     # The rest of the part of a process group that `GlooLink` uses.
 
     def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> "_WatchedWork":
         """Start sending `tensors` to the site with the number `to`. The `tag` selects the connection."""
-        return _WatchedWork(self, self._get_group(tag).send(tensors, to, tag))
+        with _calling_gloo():
+            return _WatchedWork(self, self._get_group(tag).send(tensors, to, tag))
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> "_WatchedWork":
         """Start receiving `tensors` from the site with the number `source`. The `tag` selects the connection."""
-        return _WatchedWork(self, self._get_group(tag).recv(tensors, source, tag))
+        with _calling_gloo():
+            return _WatchedWork(self, self._get_group(tag).recv(tensors, source, tag))
 
 
 class _WatchedWork:
@@ -98,7 +115,7 @@ class _WatchedWork:
         self._work = work
 
     def wait(self) -> None:
-        with self._connections.waiting():
+        with self._connections.waiting(), _calling_gloo():
             self._work.wait(GLOO_TIMEOUT)
         self._connections.messages += 1
 
@@ -129,7 +146,7 @@ class _PeerStore(Store):
     def get(self, key: str) -> bytes:
         def find() -> bytes | None:
             if self._closed.is_set():
-                raise RuntimeError(_CLOSED)
+                raise LinkError(_CLOSED)
             entry = self._peers.get_entry(f"{self._name} {key}")
             # Gloo begins to connect before it has read all addresses, so the slowest peer decides.
             if entry is None or not all(delivery.done() for delivery in self._deliveries.values()):

@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from anabranch.sites.transport.base import BaseConnections
+from anabranch.sites.transport.base import BaseConnections, LinkError
 from anabranch.sites.transport.relay.messages import (
     CREDIT,
     DATA,
@@ -34,9 +34,9 @@ class Transfer:
         self._streams = streams
 
     def done(self) -> bool:
-        """Return whether the message is complete. Raise a `RuntimeError` if it never will be."""
+        """Return whether the message is complete. Raise a `LinkError` if it never will be."""
         if self.missing and self._streams.failure:
-            raise RuntimeError(self._streams.failure)
+            raise LinkError(self._streams.failure)
         return not self.missing
 
     def wait(self) -> None:
@@ -160,7 +160,7 @@ class Streams:
                 raise Malformed("a part that was not asked for")
 
     def fail(self, reason: str) -> None:
-        """End all streams and release their memory. Every wait then raises a `RuntimeError` with this `reason`."""
+        """End all streams and release their memory. Every wait then raises a `LinkError` with this `reason`."""
         with self.changed:
             self.failure = self.failure or reason
             for pending in (self._outgoing, self._incoming, self._credits, self._ready):
