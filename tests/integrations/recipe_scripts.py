@@ -26,6 +26,18 @@ TAGS = torch.where(TOKENS % 3 == 0, -100, TOKENS % 2).index_fill(1, torch.tensor
 CLASS_WEIGHTS = torch.tensor([1.0, 9.0], dtype=torch.float64)
 
 
+def run_out_of_memory(*_):
+    raise torch.OutOfMemoryError("CUDA out of memory.")
+
+
+def limit_memory(site, _module, inputs, output):
+    """Fail if a pass has more examples than the `site`'s "forward" or "backward" allows."""
+    if len(inputs[0]) > site.get("forward", EXAMPLES):
+        run_out_of_memory()
+    if len(inputs[0]) > site.get("backward", EXAMPLES) and output.requires_grad:
+        output.register_hook(run_out_of_memory)
+
+
 def count_examples(module, inputs):
     module.examples += len(inputs[0])
     module.sizes.append(len(inputs[0]))
@@ -35,6 +47,7 @@ def count_examples(module, inputs):
 def watch(embedding, site):
     embedding.examples, embedding.sizes, embedding.seconds = 0, [], site.get("seconds", 0)
     embedding.register_forward_pre_hook(count_examples)
+    embedding.register_forward_hook(partial(limit_memory, site))
     return embedding
 
 

@@ -78,6 +78,17 @@ def test_sites_end_with_the_weights_and_logs_of_the_plain_trainer(recipe, sites,
     assert "differs from one site's" not in output
 
 
+@pytest.mark.parametrize("recipe", ["tokens", "masked mean"])
+@pytest.mark.parametrize(
+    "sites", [[FIRST, FIRST | {"backward": 2}], [ONE_BATCH, ONE_BATCH | {"forward": 3}]], ids=["backward", "forward"]
+)
+def test_trainer_that_runs_out_of_memory_lowers_its_microbatch_and_keeps_the_result(recipe, sites, train):
+    results, alone, output = train(recipe, sites)
+    for result in results:
+        assert (result["change"] - alone["change"]).norm() < 1e-6 * alone["change"].norm()
+    assert "now computes at most 2 examples at once" in output
+
+
 @pytest.mark.parametrize(("sites", "remedy"), [("one batch", "Accumulate at least"), ("small friend", "size of 4")])
 def test_negatives_that_must_be_cut_get_a_notice(sites, remedy, train):
     *_, output = train("negatives", SITES[sites])

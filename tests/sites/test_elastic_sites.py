@@ -29,6 +29,7 @@ from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
+from anabranch.sites.transport.base import LinkError
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.multisite import opening
 from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
@@ -465,19 +466,21 @@ def test_view_of_the_job_from_before_the_admission_does_not_end_a_transfer(coord
     finish(first, newcomer)
 
 
-@pytest.mark.parametrize("function", ["send_state", "receive_header"])
-def test_error_that_ends_a_transfer_is_logged_and_the_next_try_succeeds(function, coordinator, monkeypatch, caplog):
+@pytest.mark.parametrize(("function", "kind"), [("send_state", RuntimeError), ("receive_header", LinkError)])
+def test_error_that_ends_a_transfer_is_logged_and_the_next_try_succeeds(
+    function, kind, coordinator, monkeypatch, caplog
+):
     original = getattr(transfer, function)
 
     def fail_once(*_, **__):
         monkeypatch.setattr(transfer, function, original)
-        raise RuntimeError("no memory")
+        raise kind("broken")
 
     monkeypatch.setattr(transfer, function, fail_once)
     monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(3)))
     caplog.set_level("DEBUG", "anabranch.sites")
     finish(*(start(train, coordinator, site) for site in range(2)))
-    assert any(line.endswith("ends with RuntimeError('no memory')") for line in caplog.messages)
+    assert any(line.endswith(f"ends with {kind.__name__}('broken')") for line in caplog.messages)
 
 
 def test_newcomer_that_cannot_catch_up_learns_the_bandwidth_that_it_needs(coordinator, held_state, monkeypatch):

@@ -25,6 +25,7 @@ def test_sites_keep_all_rules_through_random_faults(seed):
         ("newcomer", 11, "was admitted, although"),
         ("blame", 23, "cannot all reach each other"),
         ("origin", 15, "Unrelated weights have replaced"),
+        ("polls", 0, "only its timeout can end"),
     ],
 )
 def test_simulation_fails_without_a_safeguard(safeguard, first_seed, rule):

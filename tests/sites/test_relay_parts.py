@@ -13,6 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Commit, Job, Position, Setback, Transfer
 from anabranch.sites.monitoring.monitor import JobMonitor, format_title
+from anabranch.sites.transport.base import LinkError
 from anabranch.sites.transport.relay import pages
 from anabranch.sites.transport.relay.hub import Hub, Session
 from anabranch.sites.transport.relay.keys import KeyFolder
@@ -166,7 +167,7 @@ def test_message_of_another_size_ends_the_wait_with_an_error():
     receiving = receiver.receive(memoryview(bytearray(3)), 0, 0)
     sender.send(memoryview(b"hi"), 1, 0)
     receiver.accept(sender.take_frame())
-    with pytest.raises(RuntimeError, match="2 bytes, where 3 were expected"):
+    with pytest.raises(LinkError, match="2 bytes, where 3 were expected"):
         receiving.wait()
 
 

@@ -14,6 +14,7 @@ from anabranch.sites.settings import SiteSettings
 TIMEOUT = 2.0
 GRACE = 3 * TIMEOUT
 AFTERMATH = 4 * TIMEOUT  # for which a fault that has ended can still be the cause of something
+POLL_SECONDS = 10 * TIMEOUT  # The slowest site takes far less for a round.
 HUB = "coordinator"
 
 
@@ -198,6 +199,13 @@ class Referee:
         survivors = [site for site in map(self._sites.get, job.last.weights) if site.is_alive and site.has_trained]
         if survivors and not any("has lost" in text for _, text in self._warnings) and not self._list_recent(1.5):
             raise RuleBroken(f"Nobody has said that {lost} rounds were lost.")
+
+    def check_polls(self):
+        """Check that no poll is left to its timeout while all sites are alive."""
+        for site in self._sites.values() if not self._list_recent(POLL_SECONDS) else ():
+            since = site.trainers[0].polls_since
+            if site.is_alive and since is not None and self._world.now - since > POLL_SECONDS:
+                raise RuleBroken(f"{site.name} waits in a poll that only its timeout can end.")
 
     def _check_grace(self, since, before, position):
         """Check that a resumed job has waited for the sites that may hold a newer state."""

@@ -8,7 +8,7 @@
 A seed draws 2 to 8 sites, their sizes, speeds, links and options, and a few faults that may overlap. Then everything is
 repaired, and all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
 In every third seed, the sites split their batches. From seed 100,000 on, they begin with exact steps, and may
-then change to local ones.
+then change to local ones. In every fourth seed, they also make polls, of which many are at only some of the sites.
 """
 
 import argparse
@@ -23,6 +23,7 @@ import traceback
 import zlib
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -44,6 +45,7 @@ from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.admission import Admission
 from anabranch.sites.protocol.eviction import EvictionPolicy
 from anabranch.sites.protocol.layout import Layout
+from anabranch.sites.protocol.polling import Polling
 from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
@@ -101,7 +103,7 @@ class Trainer:
 
     def __init__(self, site, rank, process):
         self.site, self.rank, self.process = site, rank, process
-        self.is_leaving = False
+        self.is_leaving, self.polls_since = False, None
         self.must_hang, self.hangs_since, self.has_stepped = False, None, False
         self.choice = EXACT if site.job.exact_steps else 1.0  # the outer rate, which stands for what `auto` changes
         self.layout = Layout(SHAPES, site.id, rank)
@@ -204,19 +206,43 @@ class Trainer:
             # A user's loop takes every exact step, also one that it only follows.
             takes_all = self.choice == EXACT and self.site.job.loads_late
             membership.protocol.transfer.replays_slowly = takes_all
+            # An exact step is counted only after its round, so no heartbeat shows that its site waits there.
+            is_one_step = self.site.job.polls_seed is not None and (self.choice == EXACT or self.steps % 2)
             due, taken = membership.enter(self._export) if membership.is_following else 0, 0
             for step in range(self.steps * EVERY, (self.steps + 1) * EVERY):
                 if step >= due or takes_all:
                     self.process.block(seconds := self.site.pace / EVERY)
                     self._hang_if_due()
                     taken += 1
-                    membership.report_step(step + 1, seconds)
+                    membership.report_step(self.steps * EVERY if is_one_step else step + 1, seconds)
                     due = membership.find_due_step()
             self._run_round(REGULAR, 0 if takes_all and membership.is_following else taken / EVERY)
             if self.steps % self.site.job.save_every == 0 or self.site.name not in self.site.job.disks:
                 self.save()
             if self.steps < self.site.job.limit:
                 membership.admit(self._export)
+            if self.site.job.polls_seed is not None:
+                membership.report_step(self.steps * EVERY)
+                self._make_polls()
+
+    def _make_polls(self):
+        """Make some of the polls that are due after this round. Each site leaves out others, and has its own order."""
+        job, membership, step = self.site.job, self.membership, self.steps * EVERY
+        common = random.Random(f"{job.polls_seed} {step}")
+        own = random.Random(f"{job.polls_seed} {step} {self.site.name}")
+        polls = {
+            "log": partial(membership.gather, "log", step, {"loss": 1.0}),
+            "mean": partial(membership.gather, "mean", step, {"loss": 1.0}),
+            "skip": partial(membership.is_unanimous, "skip", step),
+            "pass": partial(membership.has_longer_pass, self.steps, step),
+        }
+        kinds = [kind for kind in polls if common.random() < 0.25 and own.random() < 0.6]
+        for kind in own.sample(kinds, len(kinds)):
+            self.polls_since = job.world.now
+            polls[kind]()
+            self.polls_since = None
+            job.faults[f"polls for a {kind}"] += 1
+        membership.end_pass(self.steps, step)
 
     def _hang_if_due(self):
         if self.must_hang and self.has_stepped:
@@ -353,6 +379,7 @@ class SimulatedJob:
     def __init__(self, seed, on_write):
         self._on_write, self.splits = on_write, seed % 3 == 2
         self.exact_steps = random.Random(f"exact {seed}").randint(1, 40) if seed >= FIRST_EXACT_SEED else 0
+        self.polls_seed = seed if seed % 4 == 0 else None
         rng = self.rng = random.Random(seed)
         self.world = World(random.Random(f"delays {seed}"))
         self.names = list("abcdefgh"[: rng.choice([2, 2, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8])])
@@ -403,6 +430,7 @@ class SimulatedJob:
         commits = self.referee.commits
 
         def look():
+            self.referee.check_polls()
             job = self.referee.job
             sites = [site for site in self.sites.values() if site.is_alive]
             states = [self.disks[name][0] for name in self.names if name in self.disks]
@@ -665,6 +693,10 @@ def drop_newest(policy, job):
     return has_misses
 
 
+def ignoring_arrivals(polling, job, *arguments, may_come=Polling._may_come, **options):
+    return may_come(polling, replace(job, arrivals={}), *arguments, **options)
+
+
 REVERTS = {
     "displacement": [(Job, "has_progress", property(lambda _: False))],
     "grace": [(Admission, "awaits_newer_state", lambda *_: False)],
@@ -674,6 +706,7 @@ REVERTS = {
     ],
     "blame": [(EvictionPolicy, "drop_unreachable", drop_newest)],
     "rollback": [(origins.Weights, "is_after", lambda one, other: one.position.is_after(other.position))],
+    "polls": [(Polling, "_may_come", ignoring_arrivals)],
     "origin": [(origins, "_may_give_way", lambda *_: True)],
 }
 """The safeguards that can be undone, each as the attributes that replace it."""

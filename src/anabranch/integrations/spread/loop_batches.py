@@ -82,7 +82,11 @@ class LoopBatches:
                     own_steps = progress.own_steps
                     with self.standing_at(0, position, ends_pass=bool(order.length and position % order.length == 0)):
                         yield from self._yield_batch(batch, may_alternate=True)
-                    progress.passes.count_batch(progress.own_steps - own_steps)
+                    self._count_batch(progress.own_steps - own_steps)
+
+    def _count_batch(self, steps: int, *, is_spare: bool = False) -> None:
+        place = self._progress.place
+        self._progress.passes.count_batch(steps, is_usual=not (is_spare or (place and place.is_astray)))
 
     def find_position(self, turn: int, position: int | None, estimate: Callable[[int], int]) -> int:
         """Return the position of the next batch in the pass `turn`, given the loop's own, or None after a jump.
@@ -104,7 +108,7 @@ class LoopBatches:
         is_early = progress.passes.is_step_early and not ends_pass
         return progress.place.standing_at(turn, position, lambda: progress.own_steps + missed + 1, is_early=is_early)
 
-    def hand_out(self, batch: Any) -> Iterator[Any]:
+    def hand_out(self, batch: Any, *, is_spare: bool = False) -> Iterator[Any]:
         """Yield a `batch` of a prepared loader, and then do what is due between two batches."""
         progress = self._progress
         own_steps = progress.own_steps
@@ -114,7 +118,7 @@ class LoopBatches:
             stack.enter_context(progress.postponing_after_step())
             yield from self._yield_batch(batch, may_alternate=False)
         progress.take_received()
-        progress.passes.count_batch(progress.own_steps - own_steps)
+        self._count_batch(progress.own_steps - own_steps, is_spare=is_spare)
         progress.run_postponed()
 
     def pass_step(self, batches: Iterable[Any]) -> Iterator[Any]:
@@ -124,7 +128,7 @@ class LoopBatches:
         if progress.skip_step() or not progress.make_step_spare():
             return
         for batch in islice(batches, _MAX_SPARE_BATCHES + math.ceil(2 * progress.passes.pace)):
-            yield from self.hand_out(batch)
+            yield from self.hand_out(batch, is_spare=True)
             if progress.steps != steps:
                 return
 

@@ -27,6 +27,7 @@ class Passes:
         self.start = 0
         self.is_behind = False
         self._measured = [0, 0]  # the length and the steps of the last pass without skipped steps
+        self._is_confirmed = False  # whether the pass before that had the same
         self._paces = Counter[float]()
         self._restored_pace = 0.0
         self._open_batches = 0
@@ -52,11 +53,12 @@ class Passes:
         self._restored_pace = state["pace"]
         self._measured = state["measured"]
 
-    def count_batch(self, steps: int) -> None:
-        """Count a batch on which the loop has taken that many `steps`."""
+    def count_batch(self, steps: int, *, is_usual: bool = True) -> None:
+        """Count a batch on which the loop has taken that many `steps`. They tell the pace if the last `is_usual`."""
         self._open_batches += 1
-        if steps:
+        if steps and is_usual:
             self._paces[self._open_batches / steps] += 1
+        if steps:
             self._open_batches = 0
 
     @property
@@ -66,11 +68,14 @@ class Passes:
 
     def may_lack_steps(self, length: int, steps: int) -> bool:
         """Return whether a pass of `length` batches may have taken only that many `steps` because the loop skipped."""
-        measured_length, usual = self._measured
-        return steps < (max(usual, length // self.pace) if usual and measured_length == length else length)
+        if self._measured[0] != length:  # The pace is not certain either.
+            return steps < length
+        drops_rest = self._is_confirmed and self._measured[1] == steps == length // self.pace
+        return steps < length / self.pace and not drops_rest
 
     def count_pass(self, length: int, steps: int) -> None:
         """Note that a whole pass over a loader of that `length` has taken that many `steps`."""
+        self._is_confirmed = self._measured == [length, steps]
         self._measured = [length, steps]
 
     def ends_with_short_step(self, length: int) -> bool:

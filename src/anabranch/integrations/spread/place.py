@@ -72,6 +72,11 @@ class DataPlace:
             self.job = Place(*divmod(int(place), _BATCHES))
             self._compared = self._sent
 
+    @property
+    def is_astray(self) -> bool:
+        """Whether the last round has found the loop at another place than the job."""
+        return self._compared not in (None, self.job)
+
     def repeat_step(self) -> None:
         """Note that the loop takes the step of the last round only with its present batch."""
         self._compared = self._own if self._compared else None

@@ -96,6 +96,7 @@ class Epochs:
         self._current: _Source | None = None
         self._is_in_pass = False
         self._has_run_out = False
+        self._has_taken_missing = False  # whether the present pass has ended with steps that other sites had in it
         self._is_closed = False
         self._trains_in_training_mode = False
         self._counted_steps = 0  # those that the loop itself had taken before the present pass
@@ -233,7 +234,12 @@ class Epochs:
             return
         if trained and passes.turn == passes.number and trained == progress.steps - passes.start:
             passes.count_pass(passes.lengths[source.index], trained)
+        place = progress.place
+        is_end_known = self._has_taken_missing or (place and place.is_at(passes.turn, progress.steps))
+        self._has_taken_missing = False
         passes.turn += 1
+        if is_end_known and passes.turn == passes.number + 1 and not progress.has_ended:
+            passes.begin(passes.turn, progress.steps)
         if not progress.has_ended:
             passes.advance(self._estimate_steps(source), progress.steps)
 
@@ -289,8 +295,9 @@ class Epochs:
             taken = progress.steps - passes.start
             is_partial = taken != progress.own_steps - self._counted_steps
             target = self._batches.find_position(passes.turn, None if has_jumped else position, self._estimate_position)
-            is_estimated = is_partial and not (place and place.is_at(passes.turn, progress.steps))
-            if (counts_steps or is_estimated) and taken >= pass_steps:
+            is_certain = progress.owes_update or (place and place.is_at(passes.turn, progress.steps))
+            if (counts_steps or (is_partial and not is_certain)) and taken >= pass_steps:
+                yield from self._take_missing_steps(source)
                 break
             length = self.count_batches(source)
             if 0 < length <= target and not (counts_steps and taken):
@@ -338,7 +345,8 @@ class Epochs:
             yield from self._batches.pass_step(self._open(source, 0))
             if progress.steps != steps + 1:
                 return
-            passes.count_pass(length, progress.steps - passes.start)
+            self._has_taken_missing = True
+            self._say_once(notice, "This loop has skipped a batch, so a step of that pass lacks this site's examples.")
 
     def _publish_end(self) -> None:
         """Tell the other sites that the loop is past its present pass, if it has trained in that or skipped it."""

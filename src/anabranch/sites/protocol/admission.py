@@ -321,7 +321,10 @@ class Admission:
             return "outside", f"a site that has gone back to step {step:,}"
         known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
         is_displaced = job.has_progress and not self._is_in(job) and self._compare_weights(job) != "replace"
-        if is_displaced or (known_round and self._position.round == 0 and not self._position.generation):
+        # A checkpoint from within the first round has all of its steps, and repeats it.
+        has_first_round = known_round == 1 and self._origin.is_resumed and self._is_in(job)
+        is_untrained = not (self._position.round or self._position.generation or has_first_round)
+        if is_displaced or (known_round and is_untrained):
             self.missing_round = known_round
             return "outside", _CHECKPOINT
         if not (self._position.round or self._origin.is_resumed or self._is_in(job) or settings.may_start):
