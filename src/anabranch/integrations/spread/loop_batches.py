@@ -84,9 +84,10 @@ class LoopBatches:
                         yield from self._yield_batch(batch, may_alternate=True)
                     self._count_batch(progress.own_steps - own_steps)
 
-    def _count_batch(self, steps: int, *, is_spare: bool = False) -> None:
+    def _count_batch(self, steps: int, *, is_spare: bool = False, ends_pass: bool = False) -> None:
         place = self._progress.place
-        self._progress.passes.count_batch(steps, is_usual=not (is_spare or (place and place.is_astray)))
+        is_usual = not (is_spare or (place and place.is_astray))
+        self._progress.passes.count_batch(steps, is_usual=is_usual, ends_pass=ends_pass)
 
     def find_position(self, turn: int, position: int | None, estimate: Callable[[int], int]) -> int:
         """Return the position of the next batch in the pass `turn`, given the loop's own, or None after a jump.
@@ -108,7 +109,7 @@ class LoopBatches:
         is_early = progress.passes.is_step_early and not ends_pass
         return progress.place.standing_at(turn, position, lambda: progress.own_steps + missed + 1, is_early=is_early)
 
-    def hand_out(self, batch: Any, *, is_spare: bool = False) -> Iterator[Any]:
+    def hand_out(self, batch: Any, *, is_spare: bool = False, ends_pass: bool = False) -> Iterator[Any]:
         """Yield a `batch` of a prepared loader, and then do what is due between two batches."""
         progress = self._progress
         own_steps = progress.own_steps
@@ -118,7 +119,7 @@ class LoopBatches:
             stack.enter_context(progress.postponing_after_step())
             yield from self._yield_batch(batch, may_alternate=False)
         progress.take_received()
-        self._count_batch(progress.own_steps - own_steps, is_spare=is_spare)
+        self._count_batch(progress.own_steps - own_steps, is_spare=is_spare, ends_pass=ends_pass)
         progress.run_postponed()
 
     def pass_step(self, batches: Iterable[Any]) -> Iterator[Any]:

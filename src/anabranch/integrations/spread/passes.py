@@ -29,6 +29,7 @@ class Passes:
         self._measured = [0, 0]  # the length and the steps of the last pass without skipped steps
         self._is_confirmed = False  # whether the pass before that had the same
         self._paces = Counter[float]()
+        self._least_pace = math.inf  # A skipped batch only raises a step's.
         self._restored_pace = 0.0
         self._open_batches = 0
         self._deferred = list[tuple[float, Callable[[], None]]]()
@@ -53,11 +54,13 @@ class Passes:
         self._restored_pace = state["pace"]
         self._measured = state["measured"]
 
-    def count_batch(self, steps: int, *, is_usual: bool = True) -> None:
+    def count_batch(self, steps: int, *, is_usual: bool = True, ends_pass: bool = False) -> None:
         """Count a batch on which the loop has taken that many `steps`. They tell the pace if the last `is_usual`."""
         self._open_batches += 1
         if steps and is_usual:
             self._paces[self._open_batches / steps] += 1
+        if steps and is_usual and not ends_pass:
+            self._least_pace = min(self._least_pace, self._open_batches / steps)
         if steps:
             self._open_batches = 0
 
@@ -70,8 +73,13 @@ class Passes:
         """Return whether a pass of `length` batches may have taken only that many `steps` because the loop skipped."""
         if self._measured[0] != length:  # The pace is not certain either.
             return steps < length
-        drops_rest = self._is_confirmed and self._measured[1] == steps == length // self.pace
-        return steps < length / self.pace and not drops_rest
+        most = self.count_most_steps(length)
+        drops_rest = self._is_confirmed and self._measured[1] == steps == most - 1 and length % self.pace > 0
+        return steps < most and not drops_rest
+
+    def count_most_steps(self, length: int) -> int:
+        """Return the steps in a pass of `length` batches in which the loop skips none, and steps on any rest."""
+        return math.ceil(length / min(self._least_pace, self.pace))
 
     def count_pass(self, length: int, steps: int) -> None:
         """Note that a whole pass over a loader of that `length` has taken that many `steps`."""

@@ -319,7 +319,7 @@ class Epochs:
             position = target + 1
             source.was_skipped = False
             with self._batches.standing_at(passes.turn, position, ends_pass=position == length):
-                yield from self._batches.hand_out(batch)
+                yield from self._batches.hand_out(batch, ends_pass=position == length)
         self._has_run_out = True
         self._leave_pass(source)
 
@@ -337,7 +337,7 @@ class Epochs:
         if not (progress.owes_update or passes.may_lack_steps(length, progress.steps - passes.start)):
             return
         # Sites that add their batches may accumulate differently, and so have passes with other steps.
-        last_step = math.inf if self._setup.split else passes.start + math.ceil(length / passes.pace)
+        last_step = math.inf if self._setup.split else passes.start + passes.count_most_steps(length)
         while not progress.has_ended and (steps := progress.steps) < last_step:
             with self._setup.guard(is_whole=True):
                 if not sites.membership.has_longer_pass(passes.turn, steps):
