@@ -19,7 +19,8 @@ from anabranch.data.sources import LOAD
 from anabranch.errors import UsageError, flag, spell_options, using_python_option_names
 from anabranch.strategies.registry.parser import list_strategy_options
 from anabranch.training.config.arguments import TrainArguments
-from anabranch.utils.command_line import HelpRequest, list_options
+from anabranch.utils.command_line import list_options
+from anabranch.utils.command_options import HelpRequest
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import standardize_arguments, to_standard_name
 

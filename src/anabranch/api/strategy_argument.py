@@ -26,7 +26,7 @@ from anabranch.training.config.arguments import TRAINING_FLAGS, Arguments, find_
 from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, Config
-from anabranch.utils.command_line import ArgumentError
+from anabranch.utils.command_options import ArgumentError
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
 

@@ -11,15 +11,16 @@ from datetime import timedelta
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import tyro
 
 from anabranch.errors import UsageError
-from anabranch.sites.monitoring.monitor import OVERLOADED, JobMonitor, Status, format_drop, format_title, is_overloaded
+from anabranch.sites.monitoring.job_log import JobLog
+from anabranch.sites.monitoring.monitor import JobMonitor, Status
+from anabranch.sites.transport.addresses import DEFAULT_PORT, listen
 from anabranch.sites.transport.relay.keys import KeyFolder
 from anabranch.sites.transport.relay.tokens import format_host
-from anabranch.utils.awake import WakeLock
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -32,8 +33,6 @@ from `anabranch invite`. The same port serves a status page. Without --keys, the
 sites, which needs a private network. The coordinator stores no weights, and can be restarted at any time.
 """
 _REFRESH_SECONDS = 0.25
-_REPEAT_SECONDS = 30.0
-_PORT = 29400
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,7 +42,7 @@ class Arguments:
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
     """Directory of the certificate and of the record of the tokens, which is created on first use.
     Without it, connections are neither authenticated nor encrypted, so use a private network or a VPN."""
-    listen: Annotated[str, tyro.conf.arg(metavar="HOST:PORT")] = f"127.0.0.1:{_PORT}"
+    listen: Annotated[str, tyro.conf.arg(metavar="HOST:PORT")] = f"127.0.0.1:{DEFAULT_PORT}"
     """Address to listen on. HOST alone keeps the default port, and port 0 takes a free one.
     With --keys, the default is 0.0.0.0:29400, which other machines can reach."""
 
@@ -53,10 +52,10 @@ def main(arguments: Sequence[str]) -> int:
     parse = partial(parse_options, Arguments, arguments, "anabranch coordinator", DESCRIPTION, main_flag="--listen")
     options = parse()
     if options.keys is not None:  # Only a port that asks for tokens is public by default.
-        options = parse(Arguments(listen=f"0.0.0.0:{_PORT}"))
+        options = parse(Arguments(listen=f"0.0.0.0:{DEFAULT_PORT}"))
     stopped = threading.Event()
     raise_open_file_limit()
-    with _listen(options.listen) as listener, stamping_logs():
+    with listen(options.listen) as listener, stamping_logs():
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: stopped.set())
         hosting = _host_store(listener) if options.keys is None else _host_relay(listener, options.keys)
@@ -67,20 +66,6 @@ def main(arguments: Sequence[str]) -> int:
             "Stopped." + (" Running sites wait until a coordinator is back at this address." if has_sites else "")
         )
     return 0
-
-
-def _listen(text: str) -> socket.socket:
-    host, _, port = text.rpartition(":") if text.count(":") == 1 or "]:" in text else (text, "", str(_PORT))
-    if not (host and port.isdecimal() and int(port) < 2**16):
-        raise UsageError(f"--listen must be HOST:PORT, such as 10.0.0.1:29400, but got {text!r}.")
-    try:
-        family, *_, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
-        return socket.create_server(address[:2], family=family, backlog=4096)
-    except (OSError, UnicodeError) as error:
-        reason = str(getattr(error, "strerror", None) or error).partition(" (")[0]
-        raise UsageError(
-            f"Cannot listen on {text}: {reason}. Pass --listen with an address of this machine and a free port."
-        ) from None
 
 
 def _announce(host: str, port: int, scheme: str, site_option: str, advice: str = "") -> None:
@@ -167,50 +152,8 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
         yield read_status
 
 
-def _describe_standing(site: dict[str, Any]) -> str:
-    """Return the state of a `site` of the status, unless it is a part of ordinary rounds."""
-    state: str = site["state"]
-    is_event = not site["is_member"] or site["is_stalled"] or state == "silent" or state.endswith("to join")
-    return state if is_event else ""
-
-
 def _watch(read_status: Callable[[], Status], stopped: threading.Event) -> None:
-    """Print the sites whenever their situation changes, and now and then while they make progress."""
-    last_situation: object = None
-    last_lines = list[str]()
-    printed_at = 0.0
-    drops: list[object] = []
-    has_warned = False
-    wake_lock = WakeLock()
-    while not stopped.wait(_REFRESH_SECONDS):
-        status = read_status()
-        if status["sites"] and status["state"] != "finished":
-            wake_lock.acquire()
-        else:
-            wake_lock.release()
-        if status["state"] == "not started":
-            continue
-        if is_overloaded(status) and not has_warned:
-            has_warned = True
-            notice(OVERLOADED)
-        clock = "" if has_timestamps() else time.strftime("%H:%M:%S ")
-        for drop in status["drops"]:
-            if drop not in drops:
-                print_wrapped(clock + format_drop(drop))
-        drops = status["drops"]
-        steps = ["" if site["step"] is None else f"step {site['step']:,.0f}" for site in status["sites"]]
-        lines = [
-            f"  {site['name']:<16} {step:<16} {site['state']}"
-            for site, step in zip(status["sites"], steps, strict=True)
-        ]
-        situation = (
-            [(site["name"], _describe_standing(site)) for site in status["sites"]],
-            status["state"] == "finished",
-        )
-        if situation != last_situation or (lines != last_lines and time.monotonic() - printed_at > _REPEAT_SECONDS):
-            last_situation = situation
-            last_lines = lines
-            printed_at = time.monotonic()
-            print_line(f"{clock}{format_title(status)}")
-            for line in lines:
+    with closing(JobLog()) as log:
+        while not stopped.wait(_REFRESH_SECONDS):
+            for line in log.follow(read_status(), "" if has_timestamps() else time.strftime("%H:%M:%S ")):
                 print_wrapped(line)

@@ -9,8 +9,9 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import StorageError, UsageError
+from anabranch.launcher.folder import JobFolder
+from anabranch.sites.transport.addresses import check_address
 from anabranch.sites.transport.relay.keys import KeyFolder, check_name
-from anabranch.sites.transport.relay.tokens import is_relay_address, normalize_relay_address, parse_relay_address
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -29,7 +30,7 @@ class Arguments:
     name: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="NAME")]
     """Name of the site. A name K/N, such as 0/2, makes it read only part K of N parts of the data."""
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """The directory that `anabranch coordinator --keys` uses. Required."""
+    """The directory that `anabranch coordinator --keys` uses. Default: that of this folder's `anabranch host`."""
     read_only: bool = False
     """Make a token that can only read the status of the job."""
     address: Annotated[str | None, tyro.conf.arg(metavar="HOST:PORT")] = None
@@ -40,8 +41,10 @@ def main(arguments: Sequence[str]) -> int:
     """Run `anabranch invite` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch invite", DESCRIPTION)
     check_name(options.name)
-    address = None if options.address is None else _check_address(options.address)
+    address = None if options.address is None else check_address(options.address)
     keys = find_keys(options.keys)
+    if options.keys is None and (job := JobFolder.find_newest()):
+        address = address or job.read().invited_address
     if keys.prepare():
         notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
     if any(each.name == options.name for each in keys.list_invitations()):
@@ -56,23 +59,15 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _check_address(text: str) -> str:
-    """Return the value of --address as https://HOST:PORT, if a site could connect to it."""
-    address = normalize_relay_address(text)
-    host, _ = parse_relay_address(address)
-    if host in ("0.0.0.0", "::"):
-        raise UsageError(f"No site can connect to {host}. Pass the name or IP address of this machine as --address.")
-    if not (is_relay_address(text) or text.rstrip("/").rpartition(":")[2].isdecimal()):
-        raise UsageError(f"--address {text} has no port. Add the coordinator's, as in {text}:29400.")
-    if text.removeprefix("https://").startswith("HOST:"):
-        notice(
-            "HOST is a placeholder. Invite again with the name or IP address at which the site reaches this machine."
-        )
-    return address
-
-
 def find_keys(folder: str | None) -> KeyFolder:
-    """Return the keys in the `folder` that the user has passed as --keys."""
-    if not folder:
-        raise UsageError("--keys is missing. Pass the directory that `anabranch coordinator --keys` uses.")
-    return KeyFolder(Path(folder))
+    """Return the keys in the `folder` that the user has passed as --keys, or else those of the last job of `host`."""
+    if folder:
+        return KeyFolder(Path(folder))
+    if folder is not None or (job := JobFolder.find_newest()) is None:
+        raise UsageError(
+            "--keys is missing. Pass the directory that `anabranch coordinator --keys` uses, or run this in the folder "
+            "of `anabranch host`."
+        )
+    if job.read().token_file:
+        raise UsageError("This folder's job uses a coordinator that runs elsewhere. Run this there, with its --keys.")
+    return job.keys

@@ -1,21 +1,24 @@
-"""`anabranch join`: train as a further site of a job. It is `train` with other defaults."""
+"""`anabranch join`: train as a further site of a job, with a command of the user or with `train`."""
 
 from collections.abc import Sequence
-from pathlib import Path
 
-from anabranch.cli import train
+from anabranch.cli.command_split import has_command, split_command
 from anabranch.errors import UsageError
-from anabranch.sites.transport.relay.tokens import read_token
-from anabranch.training.config.arguments import TrainArguments, list_flags, parse
-from anabranch.training.config.schema import Config
-from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
-from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
+from anabranch.launcher.join import JoinOptions, join_job, keep_token
+from anabranch.utils.command_options import parse_plain_options
 
+COMMAND_DESCRIPTION = """\
+The command waits for the job, and adopts its strategy. It may be any that `anabranch host` takes. The token is kept in
+.anabranch, and the same command brings the site back. The exit code is that of the command.
+"""
 DESCRIPTION = """\
 The site waits for the job, and adopts its model, optimizer, schedule, length, strategy and preparation of the data. The
 same command resumes it. By default it uses a GPU if there is one, writes to runs/NAME with the name in the token, and
 shards the model over the processes of torchrun. It takes the options of `anabranch train`, such as --out for another
 directory, or --model if the job's is a local folder or your own code.
+
+With a command after two dashes, it runs that as the site instead. For the options of that form, run
+`anabranch join --help --`.
 """
 
 
@@ -23,34 +26,18 @@ def main(arguments: Sequence[str]) -> int:
     """Run `anabranch join` with the command-line `arguments`, and return the exit code."""
     has_token = bool(arguments) and not arguments[0].startswith("-")
     others = arguments[1:] if has_token else arguments
-    if has_token or "--help" in others:  # A mistake in the options is reported under this command's name.
-        parse(others, "anabranch join", DESCRIPTION, TrainArguments, Config().with_options(device="auto"))
-    if not has_token:
+    if not has_token and "--help" not in split_command(others)[0]:
         raise UsageError("`anabranch join` needs the token's file first, as in: anabranch join west.token book.txt")
-    token_file = arguments[0]
-    token = read_token(token_file=token_file)
-    assert token is not None
-    passed = list_flags(others)
-    if token.address is None and "join" not in passed:
-        raise UsageError(
-            f"The token in {token_file} has no address. Add --join https://HOST:PORT, or ask for a token from "
-            "`anabranch invite` with --address."
-        )
-    added = [f"--token-file={token_file}", "--wait-for-job"]
-    if "join" not in passed:
-        added.append(f"--join={token.address}")
-    if "device" not in passed:
-        added.append("--device=auto")
-    if not passed & {"out", "resume"}:
-        name = FORBIDDEN_IN_FILE_NAMES.sub("-", token.name.replace("/", "-of-")).strip(".") or "site"
-        added.append(f"--out={Path('runs', name)}")
-    if not passed & {"overwrite", "resume", "auto_resume"}:
-        added.append("--auto-resume")
-    processes = count_mpi_ranks() or count_torchrun_ranks() or 1
-    if "split" not in passed:  # A site may return with another number of processes.
-        added.append(f"--model-parallel={processes}")
-    if "world" not in passed:  # The backend of its last start may not suit this launcher.
-        added.append("--backend=auto")
-    if processes > 1 and "cut" not in passed:
-        added.append("--parallelism=fsdp")
-    return train.main([*others, *added])
+    if has_command("join", arguments):
+        own, command = split_command(others)
+        options = parse_plain_options(JoinOptions, own, "anabranch join", COMMAND_DESCRIPTION)
+        return join_job(arguments[0], options, command)
+    # The launcher needs none of these, which import torch.
+    from anabranch.cli import train
+    from anabranch.cli.site_arguments import list_joining_arguments
+    from anabranch.training.config.arguments import TrainArguments, parse
+    from anabranch.training.config.schema import Config
+
+    # A mistake in the options is reported under this command's name.
+    parse(others, "anabranch join", DESCRIPTION, TrainArguments, Config().with_options(device="auto"))
+    return train.main([*others, *list_joining_arguments(keep_token(arguments[0]), others)])

@@ -18,6 +18,7 @@ from itertools import pairwise
 from typing import TextIO
 
 from anabranch import __version__
+from anabranch.cli.command_split import has_command, split_command
 from anabranch.cli.help.summaries import OVERVIEW, SUMMARIES
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, flag, unknown_name
 from anabranch.experiments.failure import record_failure
@@ -63,6 +64,10 @@ SELF_RESUMING_COMMANDS = ("simulate", "compare", "reproduce")
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code: 0 on success, 1 on failure, 2 for a usage error, 130 after Ctrl-C."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    escape_unencodable_output()
+    if arguments and has_command(arguments[0], arguments[1:]):  # It must get the user's own environment.
+        with ignoring_launcher():
+            return _run_and_handle_errors(arguments)
     # NumPy does no large matmuls here, and its OpenBLAS threads have been seen to block on torch's threads at exit.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     if (
@@ -71,7 +76,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
     detach_from_slurm_step()
-    escape_unencodable_output()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]
     with ignoring_launcher(_last_value_of("--backend", standardize_arguments(arguments)) in SINGLE_PROCESS_BACKENDS):
@@ -112,7 +116,7 @@ def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> Anab
 
 def _interrupt_message(command: str) -> str:
     """Return the message to print when Ctrl-C aborts `command`, saying what was saved and how to resume."""
-    if command == "runs":
+    if command in ("runs", "host"):
         return "Stopped."
     if command in STATELESS_COMMANDS:
         return ABORTED_WITHOUT_OUTPUT
@@ -131,6 +135,9 @@ def _run_command(arguments: list[str]) -> int:
     name, *rest = arguments
     if name not in COMMANDS:
         raise unknown_name("command", name, COMMANDS)
+    own = split_command(rest)[0] if has_command(name, rest) else rest
+    launched = rest[len(own) :]  # The user's command is none of our business.
+    rest = own
     if "-h" in rest:
         _print_help(SUMMARIES[name])
         return 0
@@ -141,14 +148,14 @@ def _run_command(arguments: list[str]) -> int:
     # Commands are imported lazily: `-h` and `report` should not wait for torch, `train` should not wait for the
     # plotting libraries, and `doctor` must start even if a dependency is broken.
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main
-    from anabranch.utils.command_line import HelpRequest
+    from anabranch.utils.command_options import HelpRequest
     from anabranch.utils.status import hiding_status, printing_status
 
     rest = [re.sub("^--lr(?==|$)", "--learning-rate", word) for word in rest]
     rest = [part for word in rest for part in (word.split("=", 1) if word.startswith("--help=") else [word])]
     try:
         with hiding_status() if get_launcher_rank() else printing_status(print_line):
-            return main(rest)
+            return main([*rest, *launched])
     except HelpRequest as request:
         from anabranch.cli.help.page import format_help
 

@@ -24,7 +24,7 @@ class Arguments:
     name: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="NAME")]
     """The name that was passed to `anabranch invite`."""
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """The directory that `anabranch coordinator --keys` uses. Required."""
+    """The directory that `anabranch coordinator --keys` uses. Default: that of this folder's `anabranch host`."""
 
 
 def main(arguments: Sequence[str]) -> int:

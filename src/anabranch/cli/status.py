@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import json
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -11,6 +12,7 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import CommunicationError, UsageError
+from anabranch.launcher.folder import JobFolder
 from anabranch.sites.log.job import Job
 from anabranch.sites.log.pace import describe_batches
 from anabranch.sites.monitoring.monitor import (
@@ -22,7 +24,7 @@ from anabranch.sites.monitoring.monitor import (
     list_options,
     tabulate_sites,
 )
-from anabranch.sites.transport.relay.tokens import Relay, find_relay, find_token_address, is_token_file
+from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, find_token_address, is_token_file
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_lines
@@ -43,7 +45,7 @@ class Arguments:
 
     address: Annotated[str | None, tyro.conf.Positional, tyro.conf.arg(metavar="ADDRESS")] = None
     """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys. Default: the token's.
-    A token's file may stand in its place."""
+    A token's file may stand in its place. Without either, it shows the job of this folder's `anabranch host`."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """File with a token from `anabranch invite`, for an https:// address. Default: the variable ANABRANCH_TOKEN."""
     json: bool = False
@@ -55,13 +57,32 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_options(Arguments, arguments, "anabranch status", DESCRIPTION)
     if options.address and options.token_file is None and is_token_file(options.address):
         options = dataclasses.replace(options, address=None, token_file=options.address)
+    is_bare = not (options.address or options.token_file or os.environ.get(TOKEN))
+    if is_bare and (job := JobFolder.find_newest()):
+        return _print_status(_fetch_from_host(job), options)
     address = options.address or find_token_address(token_file=options.token_file)
     if address is None:
         raise UsageError("`anabranch status` needs ADDRESS, or a token that has one. Run `anabranch status -h`.")
     relay = find_relay(address, token_file=options.token_file)
-    status = _fetch_from_relay(relay) if relay else _fetch_from_store(address)
+    return _print_status(_fetch_from_relay(relay) if relay else _fetch_from_store(address), options)
+
+
+def _print_status(status: Status, options: Arguments) -> int:
     print_lines(json.dumps(status, indent=2).splitlines() if options.json else format_status(status))
     return 0
+
+
+def _fetch_from_host(job: JobFolder) -> Status:
+    token_file = str(job.get_site().token_file)
+    relay = find_relay(find_token_address(token_file=token_file), token_file=token_file)
+    assert relay is not None
+    try:
+        return _fetch_from_relay(relay)
+    except CommunicationError:
+        if (record := job.read()).token_file:
+            raise
+        state = "has finished" if record.state == "finished" else "is not running. Its `anabranch host` resumes it"
+        raise CommunicationError(f"This folder's job {state}. Its logs are in {job.path}.") from None
 
 
 def _fetch_from_relay(relay: Relay) -> Status:

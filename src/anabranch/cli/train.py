@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.api.report.output import are_reports_enabled
+from anabranch.cli.site_arguments import list_hosted_arguments
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
@@ -31,8 +32,10 @@ from anabranch.training.resume import keep_later_changes, load_run_config, resum
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.training.summary import format_main_result, format_summary_lines
 from anabranch.training.world import resolve_backend
+from anabranch.utils.hosting import Hosting, note_checkpoint, process
 from anabranch.utils.launch_info import (
     get_launcher_rank,
+    is_hosted,
     is_restarted,
     reject_torchrun,
 )
@@ -51,6 +54,10 @@ and that over --preset. Afterwards, run `anabranch evaluate RUN` or `anabranch p
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+    if is_hosted():
+        arguments = [*arguments, *list_hosted_arguments(Hosting.read(), arguments, options)]
+        options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+        process.open_sites += 1
     if options.run.backup is None:
         return _train(arguments, options)
     with _restoring(arguments, options) as completed:
@@ -99,6 +106,9 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
         raise UsageError("--wait-for-job has no effect without --join. Pass both or neither.")
     if not is_backend_set and config.parallel.world not in PROCESS_BACKENDS:
         warn_of_unused_processes()
+    if is_hosted():
+        note_checkpoint(resumed or str(config.run.out))
+        Hosting.read().leave_receipt("joined")
     rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
     command = ["train", *rank_arguments, "--backend", config.parallel.world]
     if launcher := make_launcher(config):

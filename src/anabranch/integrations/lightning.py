@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
 from anabranch.integrations.frameworks.attach import attach
-from anabranch.integrations.frameworks.attachment import SHARDING_REMEDY, Attachment, Settings, names_sites
+from anabranch.integrations.frameworks.attachment import SHARDING_REMEDY, Attachment, Settings
 from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter, get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
@@ -99,13 +99,8 @@ class SpreadCallback(Callback):
     def on_train_batch_end(self, trainer: Trainer, _module: LightningModule, outputs: Any, *_: Any) -> None:
         """Pass the training loss on to the job's status, as often as the trainer logs."""
         is_due = trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0
-        if (
-            self.replica
-            and is_due
-            and names_sites(self._settings.options)
-            and isinstance(outputs, dict)
-            and "loss" in outputs
-        ):
+        is_site = self._attachment and self._attachment.is_site
+        if self.replica and is_due and is_site and isinstance(outputs, dict) and "loss" in outputs:
             self.replica.report_progress(outputs["loss"] * trainer.accumulate_grad_batches)
 
     def on_before_optimizer_step(self, trainer: Trainer, module: LightningModule, optimizer: Optimizer) -> None:

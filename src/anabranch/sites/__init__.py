@@ -64,6 +64,7 @@ if TYPE_CHECKING:
         has_different_data,
     )
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
+    from anabranch.sites.monitoring.job_log import JobLog
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
     from anabranch.sites.protocol.layout import Layout
@@ -79,21 +80,31 @@ if TYPE_CHECKING:
         explain_differences,
         find_coordinator,
     )
+    from anabranch.sites.transport.addresses import DEFAULT_PORT, check_address, listen
     from anabranch.sites.transport.base import SITE_CONNECTIONS
     from anabranch.sites.transport.direct.store_client import Coordinator
+    from anabranch.sites.transport.relay.dialer import DialError, fetch_status
+    from anabranch.sites.transport.relay.keys import KeyFolder
+    from anabranch.sites.transport.relay.server import RelayServer
     from anabranch.sites.transport.relay.tokens import (
         Relay,
+        Token,
         check_no_token,
+        check_same_coordinator,
         find_relay,
         find_token_address,
+        format_host,
         is_relay_address,
+        normalize_relay_address,
         parse_relay_address,
+        read_token,
         resolve_token,
         using_token,
     )
 
 __all__ = [
     "CLOSING",
+    "DEFAULT_PORT",
     "DIFFERENT_WEIGHTS",
     "ENDING",
     "EXAMPLES_HASH",
@@ -114,8 +125,11 @@ __all__ = [
     "Commit",
     "Coordinator",
     "DefinedJob",
+    "DialError",
     "Hooks",
     "JobDefinition",
+    "JobLog",
+    "KeyFolder",
     "Layout",
     "Lobby",
     "Mean",
@@ -128,6 +142,7 @@ __all__ = [
     "Record",
     "Rejoined",
     "Relay",
+    "RelayServer",
     "Replay",
     "Rollback",
     "Round",
@@ -139,9 +154,12 @@ __all__ = [
     "SiteSettings",
     "State",
     "StepClock",
+    "Token",
     "add_rollback",
+    "check_address",
     "check_fixed_options",
     "check_no_token",
+    "check_same_coordinator",
     "check_site_options",
     "choose_beat_seconds",
     "compare_properties",
@@ -151,11 +169,13 @@ __all__ = [
     "divide_batch",
     "divide_equally",
     "explain_differences",
+    "fetch_status",
     "find_coordinator",
     "find_place",
     "find_relay",
     "find_token_address",
     "format_difference",
+    "format_host",
     "get_last_rollback",
     "get_name",
     "get_size",
@@ -163,14 +183,17 @@ __all__ = [
     "hash_text",
     "is_neutral_option",
     "is_relay_address",
+    "listen",
     "locate_share",
     "make_definition_error",
     "make_token",
     "merge_histories",
+    "normalize_relay_address",
     "parse_choice",
     "parse_relay_address",
     "plan_division",
     "read_gain",
+    "read_token",
     "resolve_token",
     "shorten",
     "using_token",
@@ -204,7 +227,13 @@ export_lazily(
         "sites.settings": "SiteHistory SiteSettings check_fixed_options check_site_options explain_differences "
         "find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
+        "sites.monitoring.job_log": "JobLog",
+        "sites.transport.addresses": "DEFAULT_PORT check_address listen",
+        "sites.transport.relay.dialer": "DialError fetch_status",
+        "sites.transport.relay.keys": "KeyFolder",
+        "sites.transport.relay.server": "RelayServer",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay find_token_address is_relay_address "
-        "parse_relay_address resolve_token using_token",
+        "parse_relay_address resolve_token using_token check_same_coordinator "
+        "Token format_host normalize_relay_address read_token",
     },
 )

@@ -50,6 +50,7 @@ from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.packages import format_upgrade_command
@@ -797,8 +798,8 @@ class Membership:
                 if self.protocol.client.status.missing:
                     least = self.settings.count_needed(self.protocol.client.job or Job())
                     kind = "min" if least == self.settings.min_replicas else "start"
-                    option = f"--{kind}-sites, or {kind}_sites in Python"
-                    self._report(f"The job needs {format_count(least, 'site')} ({option}).")
+                    option = "" if is_hosted() else f" (--{kind}-sites, or {kind}_sites in Python)"
+                    self._report(f"The job needs {format_count(least, 'site')}{option}.")
                 if saves:
                     self._hooks.save()
             else:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.errors import Interrupted, PeerLost
+from anabranch.errors import Interrupted, PeerLost, UsageError
 from anabranch.strategies.parameter_server.membership import run_on_survivors
 from anabranch.training.backend import Backend, ProcessBackend
 from anabranch.training.callbacks.base import Callback, TaskInfo, end_callbacks
@@ -20,6 +20,8 @@ from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, split_phase_r
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.workload import RankPhases, Summary, Workload
+from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
 
@@ -58,6 +60,12 @@ class Trainer:
             Interrupted: A signal arrived, and a checkpoint was written.
             StorageError: A file cannot be written.
         """
+        if is_hosted() and not (process.is_site or Hosting.read().allows_other_steps):
+            Hosting.read().leave_receipt("refused")
+            raise UsageError(
+                "This program trains with Anabranch's own trainer, which would train alone here. Let the launcher run "
+                "`anabranch train` instead, or run the program without the launcher, and pass token_file to fit."
+            )
         comm, usage = self.backend.comm, _UsageFlag()
         trainer = replace(self, callbacks=[usage, *self.callbacks]) if self.callbacks else self
         try:

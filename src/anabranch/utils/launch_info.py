@@ -22,6 +22,9 @@ REPORT = "ANABRANCH_REPORT"
 STORE = "ANABRANCH_STORE"
 """Environment variable, set by the launcher of `--backend torch`: path of the ranks' rendezvous file."""
 
+HOSTED = "ANABRANCH_HOSTED"
+"""Environment variable, set by `anabranch host` and `join`: the `Hosting` of the command's processes, as JSON."""
+
 # Variables with the rank and the world size. Inner launchers come first, because their processes also inherit the
 # variables of outer launchers.
 _RANK_AND_SIZE_VARIABLES = (
@@ -63,6 +66,11 @@ def ignoring_launcher(alone: bool = True) -> Iterator[None]:
         yield
     finally:
         _STANDALONE.reset(token)
+
+
+def is_hosted() -> bool:
+    """Return whether this process belongs to a command that `anabranch host` or `join` runs as a site."""
+    return HOSTED in os.environ
 
 
 def count_mpi_ranks(environment: Mapping[str, str] = os.environ) -> int:

@@ -44,6 +44,8 @@ PCI_DEVICES = Path("/sys/bus/pci/devices")
 
 # The machine
 
+_BRIDGES = ("docker", "br-", "veth", "virbr", "vEthernet", "vmnet", "lxc", "cni")
+
 
 def get_affinity() -> list[int]:
     """Return the indices of the cores that this process may run on: all cores on a system without affinity masks."""
@@ -91,6 +93,16 @@ def find_interface_address(name: str) -> str:
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         return socket.inet_ntoa(fcntl.ioctl(probe, request, name.encode()[:15].ljust(40, b"\0"))[20:24])
     return ""
+
+
+def list_own_addresses() -> list[str]:
+    """Return the IP addresses of this machine's active interfaces. Those of bridges for containers come last."""
+    import psutil
+
+    active = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    interfaces = sorted(psutil.net_if_addrs().items(), key=lambda item: item[0].startswith(_BRIDGES))
+    addresses = (each for name, entries in interfaces if name in active for each in entries)
+    return [each.address for each in addresses if each.family in (socket.AF_INET, socket.AF_INET6)]
 
 
 def list_sockets() -> set[tuple[int, int]]:
@@ -338,6 +350,79 @@ def signal_group(process: "subprocess.Popen[bytes]", number: int) -> None:
         process.kill()
     else:
         os.killpg(process.pid, number)
+
+
+FORWARDED_SIGNALS = (*STOP_SIGNALS, *(() if IS_WINDOWS else (signal.SIGQUIT,)))
+"""The signals that `anabranch host` and `join` pass on to their command."""
+
+
+def signal_tree(pid: int, number: int) -> None:
+    """Send the signal `number` to the processes of the session that `pid` has begun.
+
+    On Windows, the console's Ctrl-C has reached them already, and there is no other signal.
+    """
+    if not IS_WINDOWS:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(pid, number)
+
+
+def share_suspension(list_pids: Callable[[], list[int]]) -> Callable[[], object]:
+    """Let Ctrl-Z also suspend the sessions that `list_pids` returns, and return a function that undoes this."""
+    if sys.platform == "win32":
+        return lambda: None
+
+    def suspend(*_: object) -> None:
+        for pid in list_pids():
+            signal_tree(pid, signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        for pid in list_pids():
+            signal_tree(pid, signal.SIGCONT)
+
+    earlier = signal.signal(signal.SIGTSTP, suspend)
+    return lambda: signal.signal(signal.SIGTSTP, earlier)
+
+
+def find_tree(pid: int, variable: str, value: str) -> list[int]:
+    """Return the live processes of the session that `pid` has begun, and those with that environment variable.
+
+    The variable finds those that have begun sessions of their own, as the workers of torchrun do.
+    """
+    import psutil
+
+    pids = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            is_member = os.getsid(process.pid) == pid or process.environ().get(variable) == value
+            if is_member and process.status() != psutil.STATUS_ZOMBIE:
+                pids.append(process.pid)
+    return pids
+
+
+def signal_process(pid: int, number: int) -> None:
+    """Send the signal `number` to the process `pid`, unless it has ended."""
+    with suppress(OSError):
+        os.kill(pid, number)
+
+
+def bind_windows_tree(pid: int) -> Callable[[], object]:
+    """Put the process `pid` and its future children into a job object, and return a function that kills them all.
+
+    Windows also kills them if this process dies.
+    """
+    import ctypes
+    from ctypes import wintypes
+
+    kernel = getattr(ctypes, "WinDLL")("kernel32")  # noqa: B009 - typed only on Windows
+    for function in (kernel.CreateJobObjectW, kernel.OpenProcess):
+        function.restype = wintypes.HANDLE
+    job = wintypes.HANDLE(kernel.CreateJobObjectW(None, None))
+    limits = (wintypes.DWORD * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION, whose LimitFlags are at byte 16
+    limits[4] = 0x2000  # JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
+    kernel.SetInformationJobObject(job, 9, limits, ctypes.sizeof(limits))
+    process = wintypes.HANDLE(kernel.OpenProcess(0x0101, False, pid))  # PROCESS_SET_QUOTA | PROCESS_TERMINATE
+    kernel.AssignProcessToJobObject(job, process)
+    kernel.CloseHandle(process)
+    return lambda: kernel.TerminateJobObject(job, 1)
 
 
 def exit_after(seconds: int) -> None:

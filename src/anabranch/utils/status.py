@@ -16,6 +16,7 @@ from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 
 # By thread and not by context, because simulated ranks are greenlets of one thread.
 _printers: dict[int, Callable[[str], None] | None] = {}
+_default_printers: list[Callable[[str], None]] = []
 
 
 class _Router(logging.Handler):
@@ -23,6 +24,8 @@ class _Router(logging.Handler):
         parent = logging.getLogger("anabranch")
         if printer := _printers.get(vars(record).get("for_thread") or threading.get_ident()):
             printer(record.getMessage())
+        elif _default_printers:
+            _default_printers[-1](record.getMessage())
         elif parent.isEnabledFor(record.levelno):
             parent.handle(record)
         return True
@@ -40,17 +43,24 @@ logger.addHandler(_Router())
 
 def log_wrapped(message: str) -> None:
     """Log `message`, which may name options, in lines that fit a terminal."""
-    for line in wrap_lines(spell_options(message), COLUMNS):
+    text = spell_options(message)
+    is_whole = _default_printers and threading.get_ident() not in _printers
+    for line in [text] if is_whole else wrap_lines(text, COLUMNS):
         logger.info(line)
 
 
 def announce(message: str) -> None:
     """Like `log_wrapped`, but print to stderr if nothing else would show `message`, as in a user's own loop."""
     parent = logging.getLogger("anabranch")
-    if threading.get_ident() in _printers or parent.level or parent.isEnabledFor(logging.INFO):
+    if _default_printers or threading.get_ident() in _printers or parent.level or parent.isEnabledFor(logging.INFO):
         log_wrapped(message)
     else:
         print(*wrap_lines(spell_options(message), COLUMNS), sep="\n", file=sys.stderr, flush=True)
+
+
+def set_default_printer(printer: Callable[[str], None]) -> None:
+    """Send the messages of all threads that have no printer of their own to `printer`, which wraps them itself."""
+    _default_printers.append(printer)
 
 
 @contextmanager

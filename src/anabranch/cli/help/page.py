@@ -10,7 +10,7 @@ from typing import Any
 
 from anabranch.cli.help.sections import Section, group_options
 from anabranch.cli.help.summaries import SUMMARIES
-from anabranch.utils.command_line import CommandOption, HelpRequest
+from anabranch.utils.command_options import CommandOption, HelpRequest
 from anabranch.utils.option_names import to_standard_value
 
 _INDENT = 26  # of the descriptions

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from anabranch.utils.command_line import CommandOption
+from anabranch.utils.command_options import CommandOption
 
 
 @dataclasses.dataclass(frozen=True)

@@ -5,11 +5,12 @@ A summary has at most 24 lines of 80 columns. `--help` repeats its usage line an
 
 OVERVIEW = """\
 Train one PyTorch model on machines in several places, and end sooner.
+  anabranch host          run your training command, and let other machines join
+  anabranch join          train as a further site of such a job
   anabranch plan          predict whether more machines help, and give commands
   anabranch train         train a model alone, on several workers, or as a site
-  anabranch coordinator   host a job whose sites start separately, and watch it
-  anabranch invite        make the token with which a site joins that job
-  anabranch join          train as a further site, with only a token and data
+  anabranch coordinator   run only the meeting point of a job's sites
+  anabranch invite        make the token with which a site joins a job
   anabranch revoke        end a site's token, and remove it from the job
   anabranch status        show the sites of a running job, and its loss
   anabranch predict       predict classes or values for new data
@@ -25,12 +26,34 @@ Train one PyTorch model on machines in several places, and end sooner.
   anabranch calibrate     measure this machine and write a cluster file
   anabranch doctor        check the installation and suggest fixes
 Examples:
-  anabranch plan --model 125M --tokens 2B --sites 1xrtx4090,1xrtx4080
-
+  anabranch host --try-sites 2 -- trl sft --config job.yaml
 More: anabranch COMMAND -h, anabranch COMMAND --help, anabranch --version
 """
 
 SUMMARIES = {
+    "host": """\
+usage: anabranch host [OPTIONS] -- COMMAND
+Run a training command as the first site of a job, and print how others join.
+
+  COMMAND              `anabranch train`, a script with `spread`, or a program
+                       with the Trainer of transformers or Lightning
+  --try-sites N        try it with N sites on this machine
+  --address HOST:PORT  where the other sites reach this machine
+  --invite N           number of tokens to print; default: 1
+  --start-sites N      wait for that many sites before the first step
+  --strategy NAME      default: auto; allreduce takes only exact steps
+  --token-file FILE    use a coordinator that runs elsewhere
+  --resume, --new      continue or leave an unfinished job of another command
+
+The same command resumes the job, with the same tokens.
+
+Examples:
+  anabranch host --try-sites 2 -- anabranch train book.txt --model gpt
+  anabranch host -- trl sft --config job.yaml
+  anabranch host --address hub.example.org:29400 --invite 3 -- python train.py
+
+All options: anabranch host --help
+""",
     "coordinator": """\
 usage: anabranch coordinator [--keys DIR] [--listen HOST:PORT]
 Host the meeting point of a job whose sites start separately, and show them.
@@ -51,11 +74,11 @@ Examples:
 All options: anabranch coordinator --help
 """,
     "invite": """\
-usage: anabranch invite NAME --keys DIR [--address HOST:PORT] [--read-only]
+usage: anabranch invite NAME [--keys DIR] [--address HOST:PORT] [--read-only]
 Print a token with which a site joins a coordinator that has keys.
 
   NAME         name of the site; 0/2 also selects the first half of the data
-  --keys DIR   the directory that `anabranch coordinator --keys` uses
+  --keys DIR   those of `anabranch coordinator`; default: this folder's `host`
   --address    HOST:PORT of the coordinator, which the site then need not type
   --read-only  a token for the status page, which cannot join the job
 
@@ -66,11 +89,12 @@ Examples:
 All options: anabranch invite --help
 """,
     "join": """\
-usage: anabranch join TOKEN_FILE [DATA] [OPTIONS]
-Train as a further site of a job that another site starts with `train`.
+usage: anabranch join TOKEN [-- COMMAND | DATA [OPTIONS]]
+Train as a further site of a job that another starts with `host` or `train`.
 
-  TOKEN_FILE      the file from `anabranch invite`, with an address
-  DATA            this site's text, table or image directory
+  TOKEN           a token from `anabranch host` or `invite`, or its file
+  COMMAND         the host's command, which runs here as the site
+  DATA            for a job of `train`: this site's text, table or images
   --device NAME   cpu or cuda; default: a GPU if there is one
   --batch-size N  a batch of its own, or a limit if the job splits its batches
   --backup URL    where this site keeps a copy of its checkpoints
@@ -80,17 +104,18 @@ Train as a further site of a job that another site starts with `train`.
 The site waits for the job, and adopts its options. The same command resumes.
 
 Examples:
+  anabranch join west.token -- trl sft --config job.yaml
   anabranch join west.token book.txt
   torchrun --nproc-per-node 4 -m anabranch join west.token book.txt
 
 More: anabranch join --help
 """,
     "revoke": """\
-usage: anabranch revoke NAME --keys DIR
+usage: anabranch revoke NAME [--keys DIR]
 End the tokens of a name, and remove that site from the running job.
 
   NAME        the name that was passed to `anabranch invite`
-  --keys DIR  the directory that `anabranch coordinator --keys` uses
+  --keys DIR  those of `anabranch coordinator`; default: this folder's `host`
 
 Examples:
   anabranch revoke east --keys keys
@@ -104,6 +129,8 @@ Show the sites of a job, its loss by round, and why sites were dropped.
   ADDRESS            https://HOST:PORT or HOST:PORT; default: the token's
   --token-file FILE  a token, for https; default: $ANABRANCH_TOKEN
   --json             print JSON
+
+Without any of these, it shows the job of this folder's `anabranch host`.
 
 Examples:
   anabranch status east.token

@@ -14,7 +14,7 @@ from anabranch.training.config.arguments import find_values, list_custom_options
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import describe_strategies
 from anabranch.training.config.schema import OPTION_DECLARATIONS
-from anabranch.utils.command_line import CommandOption
+from anabranch.utils.command_options import CommandOption
 from anabranch.utils.fields import options_of
 from anabranch.utils.formatting import capitalize_first
 from anabranch.utils.imports import is_import_path

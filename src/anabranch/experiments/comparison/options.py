@@ -25,7 +25,7 @@ from anabranch.training.config.arguments import (
 )
 from anabranch.training.config.schema import Config
 from anabranch.utils import gpus
-from anabranch.utils.command_line import ArgumentError
+from anabranch.utils.command_options import ArgumentError
 from anabranch.utils.fields import DefaultInt
 from anabranch.utils.launch import find_mpirun
 from anabranch.utils.launch_info import count_mpi_ranks

@@ -26,6 +26,7 @@ from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import unwrap_optimizers
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
 
@@ -35,6 +36,15 @@ def attach(adapter: Adapter, settings: Settings) -> Attachment:
     Whatever this process can check alone comes before any wait. The sites agree on the batch and the length last,
     since the state with which they resume may already decide those.
     """
+    if not is_hosted():
+        return _attach(adapter, settings)
+    from anabranch.integrations.spread.hosted import joining
+
+    with joining(settings.strategy, settings.options, may_resume=adapter.resumes) as (strategy, options):
+        return _attach(adapter, replace(settings, strategy=strategy, options=options))
+
+
+def _attach(adapter: Adapter, settings: Settings) -> Attachment:
     job = None
     if names_sites(settings.options):
         offer = adapter.make_offer()

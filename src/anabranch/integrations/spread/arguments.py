@@ -40,6 +40,8 @@ DEFAULT_STRATEGY = DefaultStr("allreduce")
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
 YIELDED_STEPS = "yielded steps"
 """The option with a `steps` that has set a field of an imported strategy. Release 0.5 took it for the length."""
+TRAINING_NUMBER = "the number of this training in the program"
+"""The entry of `agree` that tells the later jobs of a launched command from its first."""
 _OF_LOCAL_STEPS = ("every", "fragments", "delay", "outer_learning_rate", "outer_momentum")
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -22,7 +22,7 @@ from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError, flag
-from anabranch.integrations.spread.arguments import check_examples, resolve_strategy
+from anabranch.integrations.spread.arguments import TRAINING_NUMBER, check_examples, resolve_strategy
 from anabranch.integrations.spread.averages import Averages
 from anabranch.integrations.spread.connection import find_timeout
 from anabranch.integrations.spread.exact import describe_optimizers
@@ -79,6 +79,7 @@ _REMEDIES = {
     "the number of steps": "Pass the same steps at all sites, since a smaller one repeats its data. A loop with "
     "replica.prepare may leave steps out at all sites",
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
+    f"the value of {TRAINING_NUMBER}": "The other sites have reached another trainer, so this one cannot rejoin them",
     "the value of ": "Give all sites the same values in agree",
     SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
     "the optimizer": "Give all sites the same optimizer, since they share its state",

@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -656,6 +656,11 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()
+
+
+def call_at_end(replica: Spread, function: Callable[[BaseException | None], None]) -> None:
+    """Call `function` when the loop of `replica` ends, with the error that ends it, if any."""
+    replica._undo.push(lambda _kind, error, _traceback: function(error))
 
 
 def get_progress(replica: Spread) -> "LoopProgress":

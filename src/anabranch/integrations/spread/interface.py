@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -21,6 +22,7 @@ from anabranch.errors import UsageError, using_python_option_names
 from anabranch.integrations.spread.arguments import (
     DEFAULT_STRATEGY,
     YIELDED_STEPS,
+    F,
     check_examples,
     check_optimizers,
     check_split,
@@ -50,7 +52,7 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.fields import DefaultStr, to_stored_options
-from anabranch.utils.launch_info import ignoring_launcher
+from anabranch.utils.launch_info import ignoring_launcher, is_hosted
 from anabranch.utils.torch_compat import is_dtensor
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -63,8 +65,24 @@ if TYPE_CHECKING:
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
 
 
+def _joining_launched_job(function: F) -> F:
+    """Decorate `spread`, which then joins the job of `anabranch host` or `join` if either has started the program."""
+
+    @wraps(function)
+    def call(*args: Any, **keywords: Any) -> Any:
+        if not is_hosted():
+            return function(*args, **keywords)
+        from anabranch.integrations.spread.hosted import call_as_site  # It loads the package `sites`.
+
+        with using_python_option_names():
+            return call_as_site(function, *args, **keywords)
+
+    return cast(F, call)
+
+
 @with_default_modes
 @yielding_to_fields()
+@_joining_launched_job
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
@@ -120,6 +138,9 @@ def spread(
     own settings, and with "averaging", "diloco", "streaming-diloco", "bmuf" and "slowmo". Sites that name no strategy
     and cannot use "allreduce" get "auto". Take the batches from `Spread.prepare` or `Spread.batches`, because the step
     jumps when a site joins or is late.
+
+    Under `anabranch host` or `join`, the launcher supplies the token, `split_batches` and the job's strategy, unless
+    the call passes them.
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in

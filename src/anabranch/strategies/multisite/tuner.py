@@ -48,6 +48,7 @@ from anabranch.strategies.sync.choice import (
     predict_work,
 )
 from anabranch.utils.formatting import format_bit_rate, format_count
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 
@@ -351,9 +352,11 @@ class Tuner(Chooser):
             self._said = self.choice
             is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
             link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
+            choice = f"{self.choice.summary}." if is_hosted() else f"--strategy {self.choice.flags}"
+            chooser = "the job" if is_hosted() else "auto"
             announce(
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
-                f"auto {verb} --strategy {self.choice.flags}"
+                f"{chooser} {verb} {choice}"
             )
         if not (self._has_warned or commit.splits):  # `GainMeter` then measures the gain.
             self._warn_of_no_gain(commit)

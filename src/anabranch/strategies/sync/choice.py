@@ -126,6 +126,16 @@ class Choice(NamedTuple):
         words = [f"--{name.replace('_', '-')} {value}".removesuffix(".0") for name, value in self._asdict().items()]
         return " ".join(["streaming-diloco", "--carry", *words])
 
+    @property
+    def summary(self) -> str:
+        """The kind of steps and its meaning for the result, without the names of options."""
+        if not self.is_exact:
+            period = "after each" if self.every == 1 else f"every {self.every:,} steps"
+            return f"local steps, which the sites merge {period}. The result is close to that of one machine"
+        if self.compress == "none":
+            return "exact steps, which give the result of one machine"
+        return "exact steps with compressed gradients. The result is close to that of one machine"
+
 
 class Conditions(NamedTuple):
     """The facts on which the choice depends.

@@ -42,14 +42,8 @@ from anabranch.training.config.tables import (
 from anabranch.training.remote_runs import is_backup, open_run
 from anabranch.training.resume import load_run_config, relocate_backups
 from anabranch.training.run_directory import RunDirectory, split_run_step
-from anabranch.utils.command_line import (
-    NOT_NEGATABLE,
-    CommandOption,
-    Word,
-    check_arguments,
-    list_options,
-    parse_options,
-)
+from anabranch.utils.command_line import NOT_NEGATABLE, list_options, parse_options
+from anabranch.utils.command_options import CommandOption, Word, check_arguments
 from anabranch.utils.files import check_local_path
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.notices import notice

@@ -1,7 +1,7 @@
 """The `Adapter` of Lightning's `Trainer`."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -18,6 +18,7 @@ from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
 from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.utils.hosting import note_checkpoint
 
 
 class LightningAdapter(Adapter):
@@ -57,7 +58,7 @@ class LightningAdapter(Adapter):
         trainer = self._trainer
         module = self.parts.module
         # Callbacks are not called for checkpoints that hold only weights.
-        attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
+        attachment.intercept(trainer, "save_checkpoint", partial(_save, attachment, trainer))
         attachment.before_finishing = partial(_share_averages, attachment, trainer)
         # Lightning calls the hooks that begin and end a phase in the same order, so a hook of our callback could not
         # enclose those of a callback that swaps the weights.
@@ -94,11 +95,14 @@ def _measure_length(trainer: Any) -> Length:
     return Length(steps, epoch_steps, steps == trainer.max_steps)
 
 
-@contextmanager
-def _saving(attachment: Attachment, trainer: Any) -> Iterator[None]:
+def _save(
+    attachment: Attachment, trainer: Any, save: Callable[..., None], path: Any, *args: Any, **keywords: Any
+) -> None:
+    if not (args[0] if args else keywords.get("weights_only")):
+        note_checkpoint(path)
     _share_averages(attachment, trainer)
     with attachment.synchronized():
-        yield
+        save(path, *args, **keywords)
 
 
 def _share_averages(attachment: Attachment, trainer: Any) -> None:

@@ -22,6 +22,7 @@ from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.hosting import note_checkpoint
 from anabranch.utils.status import logger
 
 
@@ -110,6 +111,7 @@ class _Saving:
         with attachment.aborting():
             content = attachment.serialize()
             with attachment.connect() as comm:
+                note_checkpoint(folder)
                 make_folder(folder)
                 write_bytes(get_state_path(folder, attachment.rank), content)
                 comm.barrier()

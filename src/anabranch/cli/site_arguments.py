@@ -1,0 +1,82 @@
+"""The arguments that `join` and the launcher add to those of `anabranch train`."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from anabranch.errors import UsageError
+from anabranch.sites import check_same_coordinator, read_token
+from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options
+from anabranch.utils.hosting import Hosting
+from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
+from anabranch.utils.notices import notice
+from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
+
+_RESUMING = {"overwrite", "resume", "auto_resume"}
+
+
+def list_joining_arguments(token_file: str, arguments: Sequence[str]) -> list[str]:
+    """Return what `anabranch join` adds to the user's `arguments`, for the token in `token_file`."""
+    token = read_token(token_file=token_file)
+    assert token is not None
+    passed = list_flags(arguments)
+    if token.address is None and "join" not in passed:
+        raise UsageError(
+            f"The token in {token_file} has no address. Add --join https://HOST:PORT, or ask for a token from "
+            "`anabranch invite` with --address."
+        )
+    added = [*_list_site_arguments(token_file, token.address, passed), "--wait-for-job"]
+    if not passed & {"out", "resume"}:
+        name = FORBIDDEN_IN_FILE_NAMES.sub("-", token.name.replace("/", "-of-")).strip(".") or "site"
+        added.append(f"--out={Path('runs', name)}")
+    if not passed & _RESUMING:
+        added.append("--auto-resume")
+    return added
+
+
+def list_hosted_arguments(hosting: Hosting, arguments: Sequence[str], options: TrainArguments) -> list[str]:
+    """Return what makes `anabranch train` the site of `hosting`. `options` is the parsed form of its `arguments`."""
+    passed = list_flags(arguments) | list_named_options(arguments, options)
+    if "token_file" in passed and options.parallel.token_file == hosting.token_file:
+        return []  # This is a rank that the command has started itself.
+    own_file = options.parallel.token_file if "token_file" in passed else None
+    check_same_coordinator(hosting.token_file, options.parallel.join if "join" in passed else None, None, own_file)
+    token = read_token(token_file=hosting.token_file)
+    assert token is not None
+    added = _list_site_arguments(own_file or hosting.token_file, token.address, passed)
+    added += _list_job_arguments(hosting, passed) if hosting.is_first else ["--wait-for-job"]
+    if "resume" in passed:
+        return added
+    is_named = "out" in passed and options.run.out
+    out = hosting.move_output(str(options.run.out) if is_named else Path("runs", hosting.run_name))
+    if not passed & _RESUMING and (not is_named or Path(out).resolve() in hosting.list_checkpoints()):
+        added.append("--auto-resume")
+    return [*added, f"--out={out}"]
+
+
+def _list_site_arguments(token_file: str, address: str | None, passed: set[str]) -> list[str]:
+    added = [f"--token-file={token_file}"]
+    if "join" not in passed:
+        added.append(f"--join={address}")
+    if "device" not in passed:
+        added.append("--device=auto")
+    processes = count_mpi_ranks() or count_torchrun_ranks() or 1
+    if "split" not in passed:  # A site may return with another number of processes.
+        added.append(f"--model-parallel={processes}")
+    if "world" not in passed:  # The backend of its last start may not suit this launcher.
+        added.append("--backend=auto")
+    if processes > 1 and "cut" not in passed:
+        added.append("--parallelism=fsdp")
+    return added
+
+
+def _list_job_arguments(hosting: Hosting, passed: set[str]) -> list[str]:
+    added = []
+    if "split_batches" not in passed:
+        added.append("--split-batches" if hosting.split_batches else "--no-split-batches")
+    if hosting.start_sites and "start_sites" not in passed:
+        added.append(f"--start-sites={hosting.start_sites}")
+    if hosting.strategy and "strategy" in passed:
+        notice(f"The command names a strategy of its own, so the launcher's ({hosting.strategy}) is ignored.")
+    elif hosting.strategy:
+        added += ["--strategy", hosting.strategy]
+    return added

@@ -1,0 +1,109 @@
+"""The arguments that make a call of `spread` a site of the job of `anabranch host` or `join`."""
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
+from typing import Any
+
+from torch import nn
+
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER
+from anabranch.integrations.spread.handle import Spread, call_at_end
+from anabranch.integrations.spread.wrappers import find_ddp_group
+from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
+from anabranch.strategies.registry.catalogue import CATALOGUE
+from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.utils.fields import DefaultStr
+from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
+from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import is_dtensor
+
+Arguments = tuple[StrategyLike, dict[str, Any]]
+
+
+def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> Spread:
+    """Call `spread` with these arguments, and with the launcher's for those that they leave out."""
+    options = dict(inspect.signature(spread).bind(*args, **keywords).arguments)
+    options |= options.pop("options", {})
+    module = options.pop("module")
+    optimizer = options.pop("optimizer")
+    strategy = options.pop("strategy", DEFAULT_STRATEGY)
+    _check_ranks(module, options)
+    may_resume = options.get("out") is not None
+    completing = joining(strategy, options, may_resume=may_resume)
+    with nullcontext((strategy, options)) if process.is_joining else completing as (strategy, options):
+        replica = spread(module, optimizer, strategy, **options)
+    Hosting.read().leave_receipt("joined")
+    process.open_sites += 1
+    call_at_end(replica, _end_job)
+    return replica
+
+
+@contextmanager
+def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: bool) -> Iterator[Arguments]:
+    """Yield a script's `strategy` and `options` for `spread`, with the launcher's for those that it has not set.
+
+    A further site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
+    """
+    hosting = Hosting.read()
+    given = {name: value for name, value in options.items() if value is not None}
+    if given.get("survive"):
+        raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
+    check_same_coordinator(
+        hosting.token_file, given.get("join", given.get("store")), given.get("token"), given.get("token_file")
+    )
+    job_strategy, splits = _find_job_options(hosting, may_resume=may_resume)
+    added: dict[str, Any] = {"start_sites": hosting.start_sites}
+    if not given.keys() & {"token", "token_file"}:
+        added["token_file"] = hosting.token_file
+    if "examples_per_step" not in given:
+        added["split_batches"] = splits
+    if isinstance(strategy, DefaultStr):
+        strategy = job_strategy or strategy
+    elif hosting.strategy:
+        notice(f"The script names a strategy of its own, so the launcher's ({hosting.strategy}) is ignored.")
+    if process.job_number > 1:
+        given["agree"] = {**given.get("agree", {}), TRAINING_NUMBER: process.job_number}
+    process.is_joining = True
+    try:
+        yield strategy, {**options, **added, **given}
+    finally:
+        process.is_joining = False
+
+
+def _end_job(error: BaseException | None) -> None:
+    process.open_sites -= 1
+    if error is None:
+        process.job_number += 1
+
+
+def _find_job_options(hosting: Hosting, *, may_resume: bool) -> tuple[str | None, bool]:
+    """Return the job's strategy, and whether it splits its batches."""
+    if hosting.is_first:
+        return hosting.strategy, hosting.split_batches
+    if may_resume and (noted := hosting.read_note("options")):
+        return noted["strategy"], noted["split_batches"]
+    relay: Any = find_coordinator(find_token_address(token_file=hosting.token_file), token_file=hosting.token_file)
+    with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
+        job = lobby.wait_for_turn()
+    assert job is not None
+    name = job.definition.options.get("strategy")
+    # It comes from another machine, and any other name could be the path of code to import.
+    strategy = name if isinstance(name, str) and name in CATALOGUE else None
+    splits = bool(job.splits or job.definition.splits)
+    hosting.write_note("options", {"strategy": strategy, "split_batches": splits})
+    return strategy, splits
+
+
+def _check_ranks(module: object, options: Mapping[str, Any]) -> None:
+    """Raise a `UsageError` if the command has several ranks that would each join as a site, with one token."""
+    ranks = count_process_group_ranks() or count_torchrun_ranks() or count_mpi_ranks()
+    if ranks < 2 or options.get("process_group") is not None or not isinstance(module, nn.Module):
+        return
+    if not (find_ddp_group(module) or any(map(is_dtensor, module.parameters()))):
+        raise UsageError(
+            f"The {ranks} processes of this command form one site, but nothing averages their gradients. Wrap the "
+            "module in DistributedDataParallel, or shard it with fully_shard, before you pass it to spread."
+        )

@@ -1,0 +1,11 @@
+"""`host` and `join`, which run the command of any training tool as a site.
+
+    host.py, join.py   the two commands, once their options are parsed
+    folder.py          the hidden folder with the jobs, keys and logs
+    coordinator.py     the coordinator of `host`, and its addresses
+    command.py         one running command and its tree of processes
+    boot/, hooks.py, trainers.py   the code that runs inside those processes
+
+The launcher's own process imports neither torch nor tyro. It only hands a `Hosting` to the command, whose trainer is
+attached by the `SpreadCallback` that a user could have added.
+"""

@@ -1,0 +1,101 @@
+"""The file that Python runs at the start of each process of a launched command, since its folder is on PYTHONPATH.
+
+Any interpreter may run it, also one without Anabranch, so it imports only the standard library. It patches nothing
+until the program imports a training library, whose order of imports thus stays the same.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import module_from_spec
+from types import ModuleType
+from typing import Any
+
+_HOSTED = "ANABRANCH_HOSTED"
+_WATCHED = ("torch", "transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning")
+
+
+def _patch(module: ModuleType, hosting: dict[str, Any]) -> None:
+    try:
+        from anabranch import __version__
+
+        problem = "" if __version__ == hosting["version"] else f"has Anabranch {__version__}"
+    except ImportError:
+        problem = "lacks Anabranch"
+    if problem:
+        _leave_receipt(hosting, "refused")
+        print(
+            f"anabranch: The command's Python {problem}, but needs the launcher's release. Run:\n"
+            f"  {sys.executable} -m pip install anabranch=={hosting['version']}",
+            file=sys.stderr,
+        )
+        raise SystemExit(2)
+    from anabranch.launcher.hooks import patch_module
+
+    patch_module(module)
+
+
+def _leave_receipt(hosting: dict[str, Any], event: str) -> None:
+    with suppress(OSError), open(os.path.join(hosting["receipts"], event), "ab"):
+        pass
+
+
+class _Loader:
+    """A wrapper of the `loader` of one module, which patches that module once it has run."""
+
+    def __init__(self, loader: Any, hosting: dict[str, Any]) -> None:
+        self._loader = loader
+        self._hosting = hosting
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._loader
+        if module.__spec__:
+            module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _patch(module, self._hosting)
+
+
+class _Finder:
+    """An import hook that lets the other hooks find a watched module, and wraps its loader."""
+
+    def __init__(self, hosting: dict[str, Any]) -> None:
+        self._hosting = hosting
+        self._searched: set[str] = set()
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in _WATCHED or name in self._searched:  # Another hook may ask all hooks, as this one does.
+            return None
+        self._searched.add(name)
+        try:
+            specs = (each.find_spec(name, path, target) for each in sys.meta_path if hasattr(each, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._searched.discard(name)
+        if spec and spec.loader and not isinstance(spec.loader, _Loader):
+            spec.loader = _Loader(spec.loader, self._hosting)  # type: ignore[assignment]
+        return spec
+
+
+def _run_hidden_sitecustomize() -> None:
+    here = os.path.dirname(os.path.realpath(__file__))
+    spec = PathFinder.find_spec("sitecustomize", [path for path in sys.path if os.path.realpath(path) != here])
+    if spec and spec.loader:
+        sys.modules["anabranch_sitecustomize"] = sys.modules["sitecustomize"]  # The import hook lives on.
+        sys.modules["sitecustomize"] = module = module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    if _HOSTED in os.environ:
+        _hosting = json.loads(os.environ[_HOSTED])
+        _leave_receipt(_hosting, "python")
+        sys.meta_path.insert(0, _Finder(_hosting))
+    _run_hidden_sitecustomize()

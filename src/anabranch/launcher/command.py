@@ -1,0 +1,230 @@
+"""A user's command that runs as a site, and the signals and the end of all its processes."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import IO
+
+from anabranch.errors import UsageError
+from anabranch.launcher.lines import say
+from anabranch.utils.formatting import shell_quote
+from anabranch.utils.hosting import Hosting
+from anabranch.utils.launch_info import HOSTED, is_hosted
+from anabranch.utils.platforms import (
+    FORWARDED_SIGNALS,
+    IS_WINDOWS,
+    SIGKILL,
+    bind_windows_tree,
+    delete_tree,
+    find_tree,
+    share_suspension,
+    signal_process,
+    signal_tree,
+)
+
+TICK_SECONDS = 0.1
+NOT_JOINED = 3
+"""The exit code after a command that has succeeded without being a site."""
+
+_BOOT = Path(__file__).resolve().parent / "boot"
+_SILENT_SECONDS = 60.0
+_SAVING_SECONDS = 60.0  # for processes that outlive the command's own after a signal
+_LEFT_SECONDS = 5.0
+_LAST_SIGNAL = 3
+# It waits for the end of its input, which also comes if the launcher is killed.
+_REAPER = """\
+import sys
+pid = sys.stdin.read()
+from anabranch.launcher.command import kill_tree
+kill_tree(int(pid), *sys.argv[1:])
+"""
+
+
+def format_command(words: Sequence[str]) -> str:
+    """Return `words` as a user would type them."""
+    return " ".join(map(shell_quote, words))
+
+
+def check_command(words: Sequence[str], usage: str) -> None:
+    """Raise a `UsageError` unless `words` begin with a program. `usage` is what a user types before them."""
+    if is_hosted():
+        raise UsageError("This command already runs as a site, so it cannot launch another. Remove one launcher.")
+    if not words:
+        raise UsageError(f"The training command is missing. Write it after two dashes: {usage} -- python train.py")
+    if shutil.which(words[0]):
+        return
+    if words[0].endswith(".py"):
+        remedy = f"Write: {usage} -- python {format_command(words)}"
+    elif " " in words[0]:
+        remedy = "Remove the quotes around the command."
+    elif "=" in words[0]:
+        remedy = "Set environment variables before `anabranch`."
+    else:
+        remedy = "Check its name, and activate the environment in which it is installed."
+    raise UsageError(f"There is no program {shell_quote(words[0])}. {remedy}")
+
+
+def kill_tree(pid: int, hosting: str, receipts: str) -> None:
+    """Kill all processes of the command that began as `pid` with that `hosting`, and delete its `receipts`."""
+    deadline = time.monotonic() + _LEFT_SECONDS
+    while (pids := find_tree(pid, HOSTED, hosting)) and time.monotonic() < deadline:
+        for each in pids:
+            signal_process(each, SIGKILL)
+        time.sleep(0.01)
+    delete_tree(Path(receipts), ignore_errors=True)
+
+
+class Command:
+    """The command `words`, which starts at once as the site of `hosting`. `close` leaves none of its processes.
+
+    Args:
+        words: The program and its arguments.
+        hosting: The site, without its receipts.
+        environment: The variables to add to the launcher's.
+        log: The file for its output. Default: the launcher's own input and output.
+
+    Attributes:
+        hosting: The site.
+        is_stopping: Whether the command has been sent a signal.
+    """
+
+    def __init__(
+        self, words: Sequence[str], hosting: Hosting, environment: Mapping[str, str], log: IO[bytes] | None = None
+    ) -> None:
+        self.hosting = replace(hosting, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"))
+        self._began = time.monotonic()
+        self._has_warned = False
+        self._deadline: float | None = None
+        self.is_stopping = False
+        self._undo = ExitStack()
+        self._undo.callback(delete_tree, Path(self.hosting.receipts), ignore_errors=True)
+        paths = os.pathsep.join(filter(None, [str(_BOOT), os.environ.get("PYTHONPATH")]))
+        try:
+            self._process = subprocess.Popen(
+                [shutil.which(words[0]) or words[0], *words[1:]],
+                env={**os.environ, **environment, "PYTHONPATH": paths, HOSTED: self.hosting.text},
+                stdin=subprocess.DEVNULL if log else None,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # One signal then reaches all its processes, and each only once.
+            )
+        except OSError as error:
+            self._undo.close()
+            raise UsageError(
+                f"Cannot start {shell_quote(words[0])}: {error.strerror}. Name its interpreter, such as python or sh."
+            ) from None
+        self._kill = bind_windows_tree(self.pid) if IS_WINDOWS else self._start_reaper()
+        self._undo.callback(self._process.wait)
+        self._undo.callback(self._kill)
+
+    @property
+    def pid(self) -> int:
+        """The ID of the command's first process."""
+        return self._process.pid
+
+    def _start_reaper(self) -> Callable[[], object]:
+        arguments = (self.hosting.text, self.hosting.receipts)
+        command = [sys.executable, "-P", "-c", _REAPER, *arguments]
+        quiet = subprocess.DEVNULL
+        reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True)
+        assert reaper.stdin is not None
+        reaper.stdin.write(str(self.pid).encode())
+        reaper.stdin.flush()
+        self._undo.enter_context(reaper)
+        self._undo.callback(reaper.kill)
+        return lambda: kill_tree(self.pid, *arguments)
+
+    def send_signal(self, number: int) -> None:
+        """Pass the signal `number` on to all processes of the command."""
+        self.is_stopping = True
+        if number == SIGKILL or (IS_WINDOWS and number != signal.SIGINT):
+            self._kill()
+        else:
+            signal_tree(self.pid, number)
+
+    def poll(self) -> int | None:
+        """Return the command's exit code as a shell would, or None while any of its processes runs."""
+        code = self._process.poll()
+        if code is None:
+            self._warn_of_silence()
+            return None
+        left = [] if IS_WINDOWS else find_tree(self.pid, HOSTED, self.hosting.text)
+        if self._deadline is None:
+            self._deadline = time.monotonic() + (_SAVING_SECONDS if self.is_stopping else _LEFT_SECONDS)
+            for pid in [] if self.is_stopping else left:
+                signal_process(pid, signal.SIGTERM)
+        if left and time.monotonic() < self._deadline:
+            return None
+        return code if code >= 0 else 128 - code
+
+    def _warn_of_silence(self) -> None:
+        if self._has_warned or time.monotonic() - self._began < _SILENT_SECONDS:
+            return
+        self._has_warned = True
+        if not (self.hosting.has_receipt("python") or self.hosting.has_receipt("joined")):
+            say(f"After a minute, this command is still no site. {self._explain_absence()}")
+
+    def _explain_absence(self) -> str:
+        if self.hosting.has_receipt("python"):
+            return (
+                "It has started no Trainer of transformers or Lightning, and has not called spread. If it resets "
+                "PYTHONPATH for a child process, keep the old value in that."
+            )
+        return (
+            "No Python process has loaded the launcher's hook. Do not use python -I or -E, keep PYTHONPATH, and run "
+            "the launcher inside any container."
+        )
+
+    def judge(self, code: int) -> int:
+        """Return the launcher's exit code after the command's `code`, and say why if they differ."""
+        if code:
+            return code
+        if self.hosting.has_receipt("refused"):
+            return 2
+        if self.hosting.has_receipt("joined"):
+            return 0
+        say(f"The command has ended without joining the job. {self._explain_absence()}")
+        return NOT_JOINED
+
+    def close(self) -> None:
+        """Kill whatever is left of the command."""
+        self._undo.close()
+
+
+class Signals:
+    """The signals that have reached the launcher, which it passes on to its `commands`.
+
+    Attributes:
+        received: Their numbers.
+        commands: The commands that get them.
+    """
+
+    def __init__(self) -> None:
+        self.received = list[int]()
+        self.commands = list[Command]()
+
+    @contextmanager
+    def forwarding(self) -> Iterator[None]:
+        """Pass signals on inside the context. The third kills the commands."""
+        with ExitStack() as undo:
+            if threading.current_thread() is threading.main_thread():
+                for number in FORWARDED_SIGNALS:
+                    # What `nohup` ignores stays ignored. But a shell's background jobs ignore SIGINT unasked.
+                    if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
+                        undo.callback(signal.signal, number, signal.signal(number, self._forward))
+                undo.callback(share_suspension(lambda: [each.pid for each in self.commands]))
+            yield
+
+    def _forward(self, number: int, _frame: object) -> None:
+        self.received.append(number)
+        for command in self.commands:
+            command.send_signal(SIGKILL if len(self.received) >= _LAST_SIGNAL else number)

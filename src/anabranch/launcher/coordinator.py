@@ -1,0 +1,125 @@
+"""The coordinator that `host` runs in its own process, with its addresses and tokens."""
+
+import socket
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from anabranch.errors import UsageError
+from anabranch.launcher.folder import JobFolder, JobRecord, locking, save_token
+from anabranch.launcher.lines import append_to_log
+from anabranch.sites import (
+    DEFAULT_PORT,
+    JobLog,
+    RelayServer,
+    Token,
+    format_host,
+    listen,
+    normalize_relay_address,
+    parse_relay_address,
+    read_token,
+)
+from anabranch.utils.platforms import list_own_addresses, raise_open_file_limit
+
+LOOPBACK = "127.0.0.1"
+_TRIED_PORTS = 20
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach the name or IP address `host`."""
+    with suppress(ValueError):
+        return ip_address(host.strip("[]")).is_loopback
+    return host == "localhost"
+
+
+def find_listening_address(address: str) -> str:
+    """Return where a coordinator must listen whose sites connect to `address`."""
+    host, port = parse_relay_address(address)
+    if is_loopback(host):
+        return f"{format_host(host)}:{port}"
+    return f"{'[::]' if ':' in host else '0.0.0.0'}:{port}"
+
+
+class HostCoordinator:
+    """The coordinator of the job in `folder`. An earlier `host` of that job may still run it for the other sites."""
+
+    def __init__(self, folder: JobFolder) -> None:
+        self._folder = folder
+        self._undo = ExitStack()
+        self._server: RelayServer | None = None
+        self._log = self._undo.enter_context(closing(JobLog()))
+
+    def start(self, record: JobRecord, *, is_private: bool = False) -> JobRecord:
+        """Listen unless another process does, and return the `record` with the addresses that result.
+
+        A coordinator that `is_private` serves only this machine, by default at any free port.
+        """
+        with ExitStack() as undo:
+            if not undo.enter_context(locking(self._folder.path / "coordinator.lock")):
+                return record
+            raise_open_file_limit()
+            listener = undo.enter_context(_open_port(record.listen or (f"{LOOPBACK}:0" if is_private else None)))
+            host, port = listener.getsockname()[:2]
+            self._folder.keys.prepare()
+            self._server = undo.enter_context(closing(RelayServer(listener, self._folder.keys)))
+            self._undo.enter_context(undo.pop_all())
+        shown = _find_own_host() if ip_address(host).is_unspecified else host
+        invited = record.address or normalize_relay_address(f"{format_host(shown)}:{port}")
+        return replace(record, listen=f"{format_host(host)}:{port}", invited_address=invited)
+
+    def take_over(self, record: JobRecord) -> None:
+        """Begin to listen if the earlier `host` has ended."""
+        if self._server is None:
+            with suppress(UsageError):  # Its port may not be free yet.
+                self.start(record)
+
+    def follow(self) -> tuple[dict[str, Any] | None, list[str]]:
+        """Return the job's status and the new lines of its log, if this process is the coordinator."""
+        if self._server is None:
+            return None, []
+        self._server.check()
+        status = self._server.status
+        lines = list(self._log.follow(status))
+        for line in lines:
+            append_to_log(self._folder.path / "coordinator.log", line)
+        return status, lines
+
+    def issue_token(self, name: str, address: str, path: Path) -> Token | None:
+        """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked."""
+        keys = self._folder.keys
+        token = read_token(token_file=str(path)) if path.is_file() else keys.invite(name)
+        assert token is not None
+        if keys.was_revoked(token.secret):
+            return None
+        token = replace(token, address=address)
+        save_token(token, path)
+        return token
+
+    def close(self) -> None:
+        """Close the port."""
+        self._undo.close()
+
+
+def find_local_address(record: JobRecord) -> str:
+    """Return the address at which the sites on this machine reach the coordinator of `record`."""
+    host, port = parse_relay_address(f"https://{record.listen}")
+    if ip_address(host).is_unspecified:
+        host = "::1" if ":" in host else LOOPBACK
+    return normalize_relay_address(f"{format_host(host)}:{port}")
+
+
+def _open_port(address: str | None) -> socket.socket:
+    if address:
+        return listen(address)
+    for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIED_PORTS):
+        with suppress(UsageError):
+            return listen(f"0.0.0.0:{port}")
+    return listen("0.0.0.0:0")
+
+
+def _find_own_host() -> str:
+    addresses = (ip_address(each.partition("%")[0]) for each in list_own_addresses())
+    usable = (each for each in addresses if each.version == 4 and not (each.is_loopback or each.is_link_local))
+    return str(next(usable, LOOPBACK))

@@ -1,0 +1,177 @@
+"""The hidden folder in which `host` and `join` keep their state, inside the working folder.
+
+.anabranch/job-N/job.json           the command of `host`, its options and how far it has come
+.anabranch/job-N/keys/              the coordinator's keys
+.anabranch/job-N/coordinator.log
+.anabranch/job-N/invited/NAME.token the tokens that `host` prints
+.anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
+.anabranch/NAME-HASH/               the same for a site of `join`
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from anabranch import __version__
+from anabranch.errors import UsageError
+from anabranch.sites import KeyFolder, Token
+from anabranch.utils.files import storage_error, write_json
+from anabranch.utils.hosting import Hosting
+from anabranch.utils.platforms import delete_file, rename, try_lock
+
+ROOT = Path(".anabranch")
+HOST = "host"
+"""The name of the first site."""
+
+_FORMAT = 1  # of job.json
+_PRIVATE_FOLDER = 0o700
+_PRIVATE_FILE = 0o600
+
+
+@dataclass(frozen=True)
+class JobRecord:
+    """The content of `job.json`.
+
+    Attributes:
+        command: The program and its arguments.
+        state: "begun" after the job's first round, and "finished" once the command has succeeded.
+        address: The value of --address, if there was one.
+        listen: Where the coordinator listens, if that must stay the same for the tokens to work.
+        invited_address: The address in the printed tokens.
+        token_file: The token for a coordinator that runs elsewhere.
+        strategy: The value of --strategy.
+        split_batches: Whether the job divides its batches.
+        run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
+    """
+
+    command: list[str] = field(default_factory=list)
+    state: Literal["new", "begun", "finished"] = "new"
+    address: str | None = None
+    listen: str | None = None
+    invited_address: str | None = None
+    token_file: str | None = None
+    strategy: str | None = None
+    split_batches: bool = True
+    run_name: str | None = None
+
+
+@dataclass(frozen=True)
+class SiteFolder:
+    """The folder at `path` of one site on this machine."""
+
+    path: Path
+
+    @classmethod
+    def of_token(cls, token: Token) -> "SiteFolder":
+        """Return the folder of the site that joins with `token`."""
+        name = re.sub(r"[^\w-]", "-", token.name)[:40]
+        return cls(ROOT / f"{name}-{hashlib.sha256(token.fingerprint + token.name.encode()).hexdigest()[:8]}")
+
+    @property
+    def token_file(self) -> Path:
+        """The site's private copy of its token."""
+        return self.path / "site.token"
+
+    def make_hosting(self, run_name: str, **options: Any) -> Hosting:
+        """Return what the site's command is told. `options` are further fields of `Hosting`."""
+        return Hosting(__version__, str(self.token_file.resolve()), str(self.path.resolve()), "", run_name, **options)
+
+    def forget_job(self) -> None:
+        """Delete the notes with which the site would resume. The tool's checkpoints stay."""
+        for path in self.path.glob("*.json"):
+            delete_file(path, missing_ok=True)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Create the folder, and keep other launchers out of it."""
+        with locking(self.path / "lock") as is_locked:
+            if not is_locked:
+                raise UsageError(
+                    "This site is already running in this folder. Stop it first. A further site needs a token of its "
+                    "own, which `anabranch invite NAME` prints at the host."
+                )
+            yield
+
+
+@dataclass(frozen=True)
+class JobFolder:
+    """The folder of the job with this `number` that `host` has started here."""
+
+    number: int
+
+    @classmethod
+    def find_newest(cls) -> "JobFolder | None":
+        """Return the last job of the working folder, if there is one."""
+        names = (re.fullmatch(r"job-(\d{1,7})", path.parent.name) for path in ROOT.glob("job-*/job.json"))
+        return max((cls(int(name[1])) for name in names if name), key=lambda job: job.number, default=None)
+
+    @property
+    def path(self) -> Path:
+        """The folder."""
+        return ROOT / f"job-{self.number}"
+
+    @property
+    def keys(self) -> KeyFolder:
+        """The keys of its coordinator."""
+        return KeyFolder(self.path / "keys")
+
+    def get_site(self, name: str = HOST) -> SiteFolder:
+        """Return the folder of its site `name` on this machine."""
+        return SiteFolder(self.path / name)
+
+    def forget_sites(self) -> None:
+        """Let none of its sites on this machine resume what another command has saved."""
+        for path in self.path.glob("*/site.token"):
+            SiteFolder(path.parent).forget_job()
+
+    def read(self) -> JobRecord:
+        """Return the job's record."""
+        path = self.path / "job.json"
+        try:
+            content = dict(json.loads(path.read_bytes()))
+            if content.pop("format") > _FORMAT:
+                raise UsageError(f"{path} is from a newer release. Upgrade Anabranch, or start another job with --new.")
+            return JobRecord(**content)
+        except (OSError, ValueError, TypeError, KeyError):
+            raise UsageError(f"{path} is damaged. Restore it, or start another job with --new.") from None
+
+    def write(self, record: JobRecord) -> None:
+        """Replace the job's record."""
+        _make_private_folder(self.path)
+        write_json(self.path / "job.json", {"format": _FORMAT, **asdict(record)})
+
+
+def save_token(token: Token, path: Path) -> None:
+    """Write `token` to a file at `path` that only its owner can read."""
+    _make_private_folder(path.parent)
+    partial = path.with_suffix(".partial")
+    try:
+        partial.touch(_PRIVATE_FILE)
+        partial.write_text(f"{token.reveal()}\n", encoding="ascii")
+        rename(partial, path)
+    except OSError as error:
+        raise storage_error(path, error) from None
+
+
+@contextmanager
+def locking(path: Path) -> Iterator[bool]:
+    """Try to lock the file at `path`, which is created if need be, and yield whether no other process holds it."""
+    _make_private_folder(path.parent)
+    path.touch()
+    with try_lock(path, shared=False) as is_locked:
+        yield is_locked is not False
+
+
+def _make_private_folder(path: Path) -> None:
+    try:
+        ROOT.mkdir(_PRIVATE_FOLDER, exist_ok=True)
+        if not (ignore := ROOT / ".gitignore").exists():
+            ignore.write_text("# This folder holds secret keys.\n*\n", encoding="ascii")
+        path.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
+    except OSError as error:
+        raise storage_error(path, error) from None

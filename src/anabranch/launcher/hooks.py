@@ -1,0 +1,98 @@
+"""The changes to a launched process: its optimizers cannot train apart from the job, and its trainers join it."""
+
+import sys
+import warnings
+from functools import cache
+from pathlib import Path
+from types import ModuleType, TracebackType
+from typing import Any, NoReturn
+
+from anabranch.errors import AnabranchError
+from anabranch.launcher.lines import append_to_log, say
+from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.notices import Notice
+from anabranch.utils.status import set_default_printer
+
+_LINES_TO_ADD = """\
+  import anabranch
+  replica = anabranch.spread(model, optimizer)   # before the loop
+  loader = replica.prepare(loader)
+  ...
+  replica.finish()                               # before saving the model"""
+
+
+def patch_module(module: ModuleType) -> None:
+    """Patch a `module` that `boot/sitecustomize.py` watches, right after its import."""
+    hosting = Hosting.read()
+    _route_messages()
+    if module.__name__ == "torch":
+        if not hosting.allows_other_steps:
+            from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+            register_optimizer_step_pre_hook(_check_step)
+        return
+    from anabranch.launcher import trainers
+
+    if module.__name__ == "transformers.trainer":
+        trainers.patch_trainer(module, hosting, refuse)
+    elif module.__name__ == "transformers.training_args":
+        trainers.patch_training_arguments(module, hosting)
+    else:
+        trainers.patch_lightning(module, hosting, refuse)
+
+
+def refuse(message: str, lines: str = "") -> NoReturn:
+    """End the process with `message` and some `lines` to copy. A tool could catch an `Exception`, and train on."""
+    Hosting.read().leave_receipt("refused")
+    if get_launcher_rank() == 0:
+        say(message)
+        if lines:
+            print(lines, file=sys.stderr, flush=True)
+    raise SystemExit(2)
+
+
+def _check_step(optimizer: object, *_: object) -> None:
+    if process.is_site:
+        return
+    name = type(optimizer).__name__
+    exemption = "If these steps do not train the job's model, pass --allow-other-steps to the launcher."
+    if process.job_number > 1:
+        refuse(f"The program steps {name} after its job has finished, so each site would train alone. {exemption}")
+    refuse(
+        f"The program steps {name} in a loop of its own, so it would train alone. {exemption} Otherwise add these "
+        "lines, with which the script also runs without the launcher:",
+        _LINES_TO_ADD,
+    )
+
+
+@cache
+def _route_messages() -> None:
+    """Show Anabranch's status, notices and errors as plain lines. The user did not write the code that calls it."""
+    log = Path(Hosting.read().folder, "site.log")
+    shown = set[str]()
+    show_warning = warnings.showwarning
+    show_error = sys.excepthook
+
+    def report(message: str) -> None:
+        if get_launcher_rank() == 0:
+            say(message)
+            append_to_log(log, message)
+
+    def show_notice(message: Warning | str, category: type[Warning], *args: Any, **keywords: Any) -> None:
+        if not issubclass(category, Notice):
+            show_warning(message, category, *args, **keywords)
+        elif str(message) not in shown:
+            shown.add(str(message))
+            report(f"note: {message}")
+
+    def show_own_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if isinstance(error, AnabranchError):
+            say(str(error))
+            append_to_log(log, str(error))
+        else:
+            show_error(kind, error, traceback)
+
+    set_default_printer(report)
+    warnings.showwarning = show_notice
+    sys.excepthook = show_own_error

@@ -1,0 +1,350 @@
+"""`host`: run a coordinator, and a command as the first site of its job."""
+
+import difflib
+import itertools
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from anabranch.errors import UsageError
+from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, format_command
+from anabranch.launcher.coordinator import (
+    LOOPBACK,
+    HostCoordinator,
+    find_listening_address,
+    find_local_address,
+    is_loopback,
+)
+from anabranch.launcher.folder import HOST, JobFolder, JobRecord, save_token
+from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
+from anabranch.launcher.lines import say
+from anabranch.sites import check_address, parse_relay_address
+from anabranch.utils.command_options import plain_option
+from anabranch.utils.cores import count_usable_cores
+from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.output import print_line
+from anabranch.utils.platforms import IS_WINDOWS
+
+_MAX_SITES = 256
+_LEAVING_SECONDS = 10.0  # without traffic, after which the sites of a finished job need no coordinator
+_SHOWN_LINES = 10
+
+
+@dataclass(frozen=True)
+class HostOptions(SiteOptions):
+    """Options of `anabranch host`."""
+
+    try_sites: int | None = plain_option("N")
+    """Try the job with N sites on this machine, which share its cores. Other machines cannot join."""
+    invite: int | None = plain_option("N")
+    """Number of tokens to print, one for each further site. Default: 1, or what --start-sites needs."""
+    start_sites: int | None = plain_option("N")
+    """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
+    address: str | None = plain_option("HOST:PORT")
+    """Address at which the other sites reach this machine, which goes into their tokens. The job remembers it.
+    Default: this machine's address in its network, with port 29400 or the next free one."""
+    listen: str | None = plain_option("[HOST:]PORT")
+    """Where to listen, if a router or a tunnel forwards --address to another port. The job remembers it."""
+    token_file: str | None = plain_option("FILE")
+    """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
+    strategy: str | None = plain_option("NAME")
+    """Strategy with any options, such as allreduce for exact steps on every link. Default: auto."""
+    split_batches: bool | None = None
+    """Let the sites divide each batch, so that the same steps end sooner. Otherwise each adds its own. Default: on."""
+    resume: bool = False
+    """Resume the unfinished job of this folder, although the command has changed."""
+
+
+def host_job(options: HostOptions, command: Sequence[str]) -> int:
+    """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
+    _check_options(options)
+    check_command(command, "anabranch host")
+    folder, record = _choose_job(options, list(command))
+    with ExitStack() as undo:
+        lock = undo.enter_context(ExitStack())
+        lock.enter_context(folder.get_site().locked())
+        return _Host(options, folder, _add_options(record, options), undo).run(lock)
+
+
+def _check_options(options: HostOptions) -> None:
+    for name, least in (("try_sites", 1), ("invite", 0), ("start_sites", 1)):
+        if (value := getattr(options, name)) is not None and not least <= value <= _MAX_SITES:
+            raise UsageError(f"--{name.replace('_', '-')} must be from {least} to {_MAX_SITES}, but is {value}.")
+    conflicts = {
+        "new": ("resume",),
+        "token_file": ("address", "listen", "invite", "try_sites"),
+        "try_sites": ("invite",),
+    }
+    for name, others in conflicts.items():
+        for other in others:
+            if getattr(options, name) and getattr(options, other):
+                flags = [f"--{each.replace('_', '-')}" for each in (name, other)]
+                raise UsageError(f"{flags[0]} cannot be combined with {flags[1]}. Remove one of them.")
+    if options.try_sites and (options.start_sites or 0) > options.try_sites:
+        raise UsageError(f"--start-sites waits for more than the {options.try_sites} sites of --try-sites. Lower it.")
+
+
+def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobRecord]:
+    """Return the folder's unfinished job, or else a new one."""
+    newest = JobFolder.find_newest()
+    record = newest.read() if newest and not options.new else None
+    if not (newest and record) or record.state == "finished":
+        if options.resume:
+            raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
+        return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
+    if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
+        kept = {name: getattr(record, name) for name in ("address", "listen", "invited_address")}
+        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **kept)
+    if record.command != command and not options.resume:
+        raise UsageError(
+            f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
+            "Pass --resume to continue that job with this command, or --new to start another."
+        )
+    return newest, replace(record, command=command)
+
+
+def _describe_changes(old: Sequence[str], new: Sequence[str]) -> str:
+    phrases = []
+    for kind, start, stop, new_start, new_stop in difflib.SequenceMatcher(None, old, new).get_opcodes():
+        if kind == "replace" and start and old[start - 1].startswith("-"):  # A value means little without its flag.
+            start -= 1
+            new_start -= 1
+        before = format_command(old[start:stop])
+        after = format_command(new[new_start:new_stop])
+        wordings = {
+            "replace": f"`{before}` is now `{after}`",
+            "delete": f"`{before}` is gone",
+            "insert": f"`{after}` is new",
+        }
+        if kind in wordings:
+            phrases.append(wordings[kind])
+    return ", and ".join(phrases)
+
+
+def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
+    """Return `record` with the `options` that were passed. It keeps those of an earlier start for the others."""
+    if options.address:
+        address = check_address(options.address)
+        if address != record.address:
+            record = replace(record, address=address, listen=find_listening_address(address))
+    if options.listen:
+        host = LOOPBACK if options.try_sites else "0.0.0.0"
+        record = replace(record, listen=f"{host}:{options.listen}" if options.listen.isdecimal() else options.listen)
+    if options.try_sites and record.listen and not is_loopback(record.listen.rpartition(":")[0] or record.listen):
+        if options.listen or options.address:
+            raise UsageError(f"--try-sites serves only this machine. Use {LOOPBACK} as the address, or remove that.")
+        record = replace(record, address=None, listen=None)
+    if options.token_file:
+        record = replace(record, token_file=str(Path(options.token_file).resolve()))
+    splits = record.split_batches if options.split_batches is None else options.split_batches
+    return replace(record, strategy=options.strategy or record.strategy, split_batches=splits)
+
+
+class _Host:
+    """One run of `host` for the job in `folder`, with that `record`. Closing `undo` ends all that it has started."""
+
+    def __init__(self, options: HostOptions, folder: JobFolder, record: JobRecord, undo: ExitStack) -> None:
+        self._options = options
+        self._folder = folder
+        self._record = record
+        self._undo = undo
+        self._signals = Signals()
+        self._trials: dict[str, Command] = {}
+        self._trial_code = 0  # of a further site on this machine that has failed before the job began
+        self._local_address = ""
+        self._coordinator = None if record.token_file else undo.enter_context(closing(HostCoordinator(folder)))
+
+    def run(self, lock: ExitStack) -> int:
+        """Start the coordinator and the sites, and return the exit code once they have ended.
+
+        Closing `lock` lets another `host` bring the first site back.
+        """
+        if self._record.run_name is None:
+            self._folder.forget_sites()
+            self._record = replace(self._record, run_name=_choose_run_name(self._folder))
+        if self._record.state == "begun":
+            say(f"Resuming the unfinished job in {self._folder.path}. To start another, pass --new.")
+        if self._coordinator:
+            self._start_coordinator(self._coordinator)
+        else:
+            token = read_addressed_token(str(self._record.token_file))
+            check_coordinator(token)
+            save_token(token, self._folder.get_site().token_file)
+            self._save()
+        with self._signals.forwarding():
+            command = self._start_site(HOST)
+            for name in _name_further_sites((self._options.try_sites or 1) - 1):
+                self._trials[name] = self._start_site(name)
+            while (code := command.poll()) is None:
+                self._follow(command)
+                self._collect_trials(command)
+            self._follow(command)
+            code = self._trial_code or command.judge(code)
+            if code == 0 and not self._signals.received:
+                self._save(state="finished")
+            self._end_trials(command, has_failed=bool(code))
+            lock.close()
+            self._serve_others(command)
+        if self._folder.read().state == "begun":
+            say("The job has not finished here. The same command resumes it, with the same tokens.")
+        return code
+
+    def _save(self, **changes: Any) -> None:
+        self._record = replace(self._record, **changes)
+        self._folder.write(self._record)
+
+    def _start_coordinator(self, coordinator: HostCoordinator) -> None:
+        options = self._options
+        has_fixed_port = self._record.listen is not None
+        self._record = coordinator.start(self._record, is_private=bool(options.try_sites))
+        assert self._record.invited_address is not None
+        invited = self._record.invited_address
+        self._local_address = find_local_address(self._record) if self._record.listen else invited
+        self._save(**({"listen": None} if options.try_sites and not has_fixed_port else {}))
+        for name in [HOST, *_name_further_sites((options.try_sites or 1) - 1)]:
+            if not coordinator.issue_token(name, self._local_address, self._folder.get_site(name).token_file):
+                raise UsageError(f"The token of the site {name} has been revoked. Start another job with --new.")
+        if options.try_sites:
+            self._describe_trial(options.try_sites)
+            return
+        count = max(1, (options.start_sites or 1) - 1) if options.invite is None else options.invite
+        for name in _name_further_sites(count):
+            if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
+                say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
+                print_line(f"  anabranch join {token.reveal()} -- {format_command(self._record.command)}")
+        host, port = parse_relay_address(invited)
+        if count and is_loopback(host):
+            say(f"Only this machine can reach {host}. For others, pass --address HOST:{port}, or forward that port.")
+        elif count and not self._record.address:
+            say(f"The token leads to {host}, port {port}. From another network, sites need --address HOST:PORT.")
+
+    def _describe_trial(self, sites: int) -> None:
+        if sites < 2:
+            return
+        say(
+            f"Trying {sites} sites on this machine, with {format_count(_share_cores(sites), 'core')} each. The further "
+            f"sites write to logs such as {self._get_log('site2')}. A Trainer, Lightning and `anabranch train` get "
+            "output folders that end in the site's name. All sites share any other file that the command writes."
+        )
+
+    def _get_log(self, name: str) -> Path:
+        return self._folder.get_site(name).path / "output.log"
+
+    def _start_site(self, name: str) -> Command:
+        options = self._options
+        is_first = name == HOST
+        hosting = self._folder.get_site(name).make_hosting(
+            str(self._record.run_name),
+            is_first=is_first,
+            strategy=self._record.strategy if is_first else None,
+            split_batches=self._record.split_batches,
+            start_sites=(options.start_sites or options.try_sites) if is_first else None,
+            output_name="" if is_first else name,
+            allows_other_steps=options.allow_other_steps,
+        )
+        environment = _bypass_proxy(self._local_address) if self._coordinator else {}
+        if options.try_sites:
+            environment |= _share_machine(options.try_sites)
+        log = None if is_first else self._undo.enter_context(self._get_log(name).open("wb"))
+        command = self._undo.enter_context(closing(Command(self._record.command, hosting, environment, log)))
+        self._signals.commands.append(command)
+        return command
+
+    def _follow(self, command: Command) -> tuple[dict[str, Any] | None, list[str]]:
+        """Wait a moment, note whether the job has begun, and return what `HostCoordinator.follow` does."""
+        time.sleep(TICK_SECONDS)
+        status, lines = self._coordinator.follow() if self._coordinator else (None, [])
+        if self._coordinator and status is None:
+            self._coordinator.take_over(self._record)
+        has_begun = status["round"] > 0 if status else command.hosting.has_receipt("joined")
+        if has_begun and self._record.state == "new":
+            self._save(state="begun")
+        return status, lines
+
+    def _collect_trials(self, first: Command) -> None:
+        """Report each further site of --try-sites that fails, and stop a `first` that would wait for it in vain."""
+        for name, trial in list(self._trials.items()):
+            if (code := trial.poll()) is None:
+                continue
+            del self._trials[name]
+            if trial.is_stopping or not (code := trial.judge(code)):
+                continue
+            say(f"The site {name} has failed with the code {code}. Its log, {self._get_log(name)}, ends with:")
+            for line in self._get_log(name).read_text(encoding="utf-8", errors="replace").splitlines()[-_SHOWN_LINES:]:
+                print(f"  {escape_unprintable(line)}", file=sys.stderr)
+            if self._record.state == "new" and not self._trial_code:
+                self._trial_code = code
+                first.send_signal(signal.SIGTERM)
+
+    def _end_trials(self, first: Command, *, has_failed: bool) -> None:
+        """Wait for the further sites of --try-sites. Stop those that have no job to finish."""
+        for trial in self._trials.values():
+            if not trial.is_stopping and (has_failed or not trial.hosting.has_receipt("joined")):
+                trial.send_signal(signal.SIGTERM)
+        while self._trials:
+            self._follow(first)
+            self._collect_trials(first)
+
+    def _serve_others(self, command: Command) -> None:
+        """Keep the coordinator until the other sites have finished, or until a signal arrives."""
+        has_announced = False
+        relayed = (0, time.monotonic())  # the bytes, and when they last changed
+        while True:
+            status, lines = self._follow(command)
+            if status is None:
+                return
+            others = [site["name"] for site in status["sites"] if site["is_member"] and site["name"] != HOST]
+            is_needed = bool(others) and status["state"] == "running" and not self._options.try_sites
+            if self._signals.received:
+                if is_needed:
+                    say(f"Until this coordinator is back, {format_name_list(others)} can only wait.")
+                return
+            if status["relay"]["relayed_bytes"] != relayed[0]:
+                relayed = (status["relay"]["relayed_bytes"], time.monotonic())
+            is_leaving = status["state"] == "finished" and status["relay"]["connections"]
+            if not (is_needed or (is_leaving and time.monotonic() - relayed[1] < _LEAVING_SECONDS)):
+                return
+            if is_needed and not has_announced:
+                has_announced = True
+                say(
+                    f"This site has ended, but the coordinator stays for {format_name_list(others)}. Ctrl-C ends it. "
+                    "The same command in another terminal brings this site back."
+                )
+            for line in lines if has_announced else ():
+                print_line(line)
+
+
+def _name_further_sites(count: int) -> list[str]:
+    return [f"site{number}" for number in range(2, count + 2)]
+
+
+def _choose_run_name(folder: JobFolder) -> str:
+    """Return a name in `runs` that no earlier run has."""
+    names = (f"job-{folder.number}" + (f".{attempt}" if attempt else "") for attempt in itertools.count())
+    return next(name for name in names if not Path("runs", name).exists())
+
+
+def _share_cores(sites: int) -> int:
+    return max(1, count_usable_cores() // sites)
+
+
+def _share_machine(sites: int) -> dict[str, str]:
+    """Return the environment variables of one of that many `sites` on this machine."""
+    threads = os.environ.get("OMP_NUM_THREADS", "")
+    cores = min(_share_cores(sites), int(threads)) if threads.isdecimal() and int(threads) else _share_cores(sites)
+    with socket.create_server((LOOPBACK, 0)) as probe:  # Each torchrun needs a port of its own.
+        port = probe.getsockname()[1]
+    return {"OMP_NUM_THREADS": str(cores), "MKL_NUM_THREADS": str(cores), "PET_MASTER_PORT": str(port)}
+
+
+def _bypass_proxy(address: str) -> dict[str, str]:
+    """Return the environment variable with which a site reaches its own machine at `address` directly."""
+    hosts = [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), parse_relay_address(address)[0]]
+    return {} if hosts[0] == "*" else {"NO_PROXY" if IS_WINDOWS else "no_proxy": ",".join(filter(None, hosts))}

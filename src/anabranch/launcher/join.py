@@ -1,0 +1,113 @@
+"""`join TOKEN -- COMMAND`: run a command as a further site of a job."""
+
+import asyncio
+import os
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+
+from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
+from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
+from anabranch.launcher.folder import SiteFolder, save_token
+from anabranch.launcher.lines import say
+from anabranch.sites import (
+    DialError,
+    Relay,
+    Token,
+    fetch_status,
+    normalize_relay_address,
+    parse_relay_address,
+    read_token,
+)
+from anabranch.utils.command_options import plain_option
+
+_ANSWER_SECONDS = 5.0
+
+
+@dataclass(frozen=True)
+class SiteOptions:
+    """The options of both `host` and `join`."""
+
+    new: bool = False
+    """Start afresh, and do not resume the unfinished job of this folder. Its checkpoints are not deleted."""
+    allow_other_steps: bool = False
+    """Let optimizers step outside the job, as in an evaluation that fits a probe. Sites do not share those steps."""
+
+
+@dataclass(frozen=True)
+class JoinOptions(SiteOptions):
+    """Options of `anabranch join TOKEN -- COMMAND`."""
+
+    join: str | None = plain_option("HOST:PORT")
+    """Address of the coordinator, in place of that in the token."""
+
+
+def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) -> int:
+    """Run `command` as the site of a token or of its file, and return the launcher's exit code."""
+    check_command(command, "anabranch join TOKEN")
+    token = read_addressed_token(token_argument, options.join)
+    check_coordinator(token)
+    site = SiteFolder.of_token(token)
+    signals = Signals()
+    with site.locked(), signals.forwarding():
+        save_token(token, site.token_file)
+        if options.new:
+            site.forget_job()
+        hosting = site.make_hosting(site.path.name, allows_other_steps=options.allow_other_steps)
+        with closing(Command(command, hosting, {})) as running:
+            signals.commands.append(running)
+            while (code := running.poll()) is None:
+                time.sleep(TICK_SECONDS)
+            code = running.judge(code)
+            has_joined = running.hosting.has_receipt("joined")
+        if code == 0 and not signals.received:
+            site.forget_job()
+        elif has_joined:
+            say("The job has not finished here. The same command brings this site back.")
+    return code
+
+
+def is_token(argument: str) -> bool:
+    """Return whether `argument` is a token itself, and not the name of its file."""
+    return bool(ANY_TOKEN_PREFIX.match(argument.strip())) and not os.path.isfile(argument)  # noqa: PTH113 - it never raises
+
+
+def keep_token(argument: str) -> str:
+    """Return the name of a file with the token that `argument` is or names. A token itself is saved privately."""
+    if not is_token(argument):
+        return argument
+    token = Token.parse(argument, "The first argument")
+    save_token(token, path := SiteFolder.of_token(token).token_file)
+    return str(path)
+
+
+def read_addressed_token(argument: str, address: str | None = None) -> Token:
+    """Return the token that `argument` is or names, with `address` in place of its own."""
+    token = Token.parse(argument, "The argument") if is_token(argument) else read_token(token_file=argument)
+    assert token is not None
+    if address:
+        return replace(token, address=normalize_relay_address(address))
+    if token.address is None:
+        raise UsageError("The token has no address. Ask for one from `anabranch invite` with --address HOST:PORT.")
+    return token
+
+
+def check_coordinator(token: Token) -> None:
+    """Refuse a `token` that cannot work before the command loads its model, and say if the site will have to wait."""
+    relay = Relay(*parse_relay_address(str(token.address)), token)
+    try:
+        status = asyncio.run(fetch_status(relay, _ANSWER_SECONDS))
+    except DialError as error:
+        if error.cause in ("token", "certificate"):
+            raise UsageError(
+                f"The coordinator at {relay} does not fit this token: {error}. Each job of `anabranch host` has tokens "
+                "of its own, so ask for the line that it has printed."
+            ) from None
+        say(
+            f"The coordinator at {relay} does not answer: {error}. The site will wait for it. Check that the host "
+            "runs, and that its firewall opens that port."
+        )
+        return
+    if status.get("state") == "finished":
+        say("The last job of this coordinator has finished, so this site takes part in its next one.")

@@ -1,0 +1,148 @@
+"""The patches with which an unedited trainer of transformers or Lightning gets a `SpreadCallback`, and resumes.
+
+They use `functools.wraps`, because some tools read a trainer's source or signature.
+"""
+
+import inspect
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NoReturn
+
+from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.status import announce
+
+Refuse = Callable[[str], NoReturn]
+
+_SEARCH = "{} trains several times with other settings, which sites cannot share. Run it alone, and host the best."
+
+
+class _Terminated(KeyboardInterrupt):
+    """SIGTERM, in the form after which a site saves a checkpoint."""
+
+
+def patch_trainer(module: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
+    """Let the `Trainer` in this `module` of transformers join the job when it trains."""
+    import transformers
+
+    from anabranch.integrations.compat import RUN_EPOCH
+
+    if not hasattr(module.Trainer, RUN_EPOCH):
+        refuse(
+            f"A Trainer that is a site needs transformers 5.3 or newer, but {transformers.__version__} is installed. "
+            'Run: pip install "transformers>=5.3"'
+        )
+    train = module.Trainer.train
+
+    @wraps(train)
+    def train_as_site(self: Any, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **rest: Any) -> Any:
+        from anabranch.integrations.frameworks.transformers.patches import get_state_path
+        from anabranch.integrations.transformers import SpreadCallback
+
+        if process.is_site:  # The script has called `spread`.
+            return train(self, resume_from_checkpoint, trial, *args, **rest)
+        if trial is not None:
+            refuse(_SEARCH.format("A hyperparameter search"))
+        if not any(isinstance(each, SpreadCallback) for each in self.callback_handler.callbacks):
+            self.add_callback(SpreadCallback(strict=not resume_from_checkpoint))
+        checkpoint = resume_from_checkpoint or _find_checkpoint(
+            hosting, lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file()
+        )
+        with _saving_on_sigterm():
+            return train(self, checkpoint, trial, *args, **rest)
+
+    module.Trainer.train = train_as_site
+
+
+def patch_training_arguments(module: ModuleType, hosting: Hosting) -> None:
+    """Give a site that shares its machine an `output_dir` of its own, before the tool looks into that."""
+    if not hosting.output_name:
+        return
+    complete = module.TrainingArguments.__post_init__
+
+    @wraps(complete)
+    def complete_and_move(self: Any) -> None:
+        complete(self)
+        self.output_dir = hosting.move_output(self.output_dir)
+
+    module.TrainingArguments.__post_init__ = complete_and_move
+
+
+def patch_lightning(package: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
+    """Let the `Trainer` of this `package` of Lightning join the job when it fits a module."""
+    fit = package.Trainer.fit
+    signature = inspect.signature(fit)
+
+    @wraps(fit)
+    def fit_as_site(self: Any, *args: Any, **keywords: Any) -> Any:
+        from anabranch.integrations.lightning import SpreadCallback
+
+        if process.is_site:
+            return fit(self, *args, **keywords)
+        finders = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
+        if any(isinstance(each, finders) for each in self.callbacks):
+            refuse(_SEARCH.format("Lightning's Tuner"))
+        call = signature.bind(self, *args, **keywords)
+        own_checkpoint = call.arguments.get("ckpt_path")
+        if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
+            self.callbacks.insert(0, SpreadCallback(strict=not own_checkpoint))
+        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosting, Path.is_file)
+        return fit(*call.args, **call.kwargs)
+
+    package.Trainer.fit = fit_as_site
+    if hosting.output_name:
+        _move_argument(package.Trainer, "default_root_dir", hosting, default=".")
+        _move_argument(package.callbacks.ModelCheckpoint, "dirpath", hosting)
+        _move_argument(package.loggers.CSVLogger, "save_dir", hosting)
+        _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosting)
+
+
+def _move_argument(kind: Any, name: str, hosting: Hosting, default: str | None = None) -> None:
+    """Let the class `kind` get the site's own counterpart of the folder in its argument `name`."""
+    initialize = kind.__init__
+    signature = inspect.signature(initialize)
+
+    @wraps(initialize)
+    def initialize_moved(*args: Any, **keywords: Any) -> None:
+        call = signature.bind(*args, **keywords)
+        if folder := call.arguments.get(name) or default:
+            call.arguments[name] = hosting.move_output(folder)
+        initialize(*call.args, **call.kwargs)
+
+    kind.__init__ = initialize_moved
+
+
+def _find_checkpoint(hosting: Hosting, is_complete: Callable[[Path], bool]) -> str | None:
+    """Return the newest complete checkpoint that this site has saved in its present job."""
+    for path in filter(is_complete, hosting.list_checkpoints()):
+        announce(f"This site resumes from {path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}.")
+        return str(path)
+    return None
+
+
+@contextmanager
+def _saving_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, unless the program handles it. Otherwise it would end the process at once."""
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+    owner = os.getpid()
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A tool's own launcher may pass on a second one.
+        if os.getpid() != owner:  # A loader has forked this worker.
+            os._exit(128 + signal.SIGTERM)
+        raise _Terminated
+
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    except _Terminated:
+        raise SystemExit(128 + signal.SIGTERM) from None
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)

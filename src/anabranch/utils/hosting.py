@@ -1,0 +1,129 @@
+"""What `anabranch host` and `join` hand to the processes of their command, and what those leave for them."""
+
+import json
+import os
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from anabranch.utils.files import write_json
+from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
+
+Event = Literal["python", "joined", "refused"]
+
+_FORMAT = 1  # of the site's notes
+_KEPT_CHECKPOINTS = 10
+
+
+@dataclass(frozen=True)
+class Hosting:
+    """The site that a command is to be.
+
+    Attributes:
+        version: The launcher's release of Anabranch.
+        token_file: The absolute path of the site's token, which has the coordinator's address.
+        folder: The site's own folder, which outlasts this start of the command.
+        receipts: A temporary folder of this start, with a file for each `Event`.
+        run_name: The name of the run directory of `anabranch train`, unless it has --out.
+        is_first: Whether the site defines the job. Any other waits for that, and adopts its strategy.
+        strategy: The launcher's --strategy.
+        split_batches: Whether the first site's job divides its batches.
+        start_sites: The number of sites for which the job waits at its start.
+        output_name: The name to add to the tool's output folder, because another site has the same one.
+        allows_other_steps: Whether optimizers may step while the process is no site.
+    """
+
+    version: str
+    token_file: str
+    folder: str
+    receipts: str
+    run_name: str
+    is_first: bool = False
+    strategy: str | None = None
+    split_batches: bool = True
+    start_sites: int | None = None
+    output_name: str = ""
+    allows_other_steps: bool = False
+
+    @classmethod
+    def read(cls) -> "Hosting":
+        """Return the hosting of this process, which `is_hosted`."""
+        return cls(**json.loads(os.environ[HOSTED]))
+
+    @property
+    def text(self) -> str:
+        """The value of the environment variable."""
+        return json.dumps(asdict(self))
+
+    def leave_receipt(self, event: Event) -> None:
+        """Tell the launcher that `event` has happened."""
+        with suppress(OSError):  # The launcher has ended.
+            Path(self.receipts, event).touch()
+
+    def has_receipt(self, event: Event) -> bool:
+        """Return whether `event` has happened in any process of the command."""
+        return Path(self.receipts, event).exists()
+
+    def move_output(self, folder: str | os.PathLike[str]) -> str:
+        """Return the site's own counterpart of the tool's output `folder`."""
+        text = os.fspath(folder).rstrip("/\\")
+        if not self.output_name or any(part.endswith(self.output_name) for part in Path(text).parts):
+            return os.fspath(folder)
+        if "://" not in text and Path.cwd().is_relative_to(Path(folder).resolve()):
+            return str(Path(folder, self.output_name))
+        return f"{text}-{self.output_name}"
+
+    def read_note(self, name: str) -> Any:
+        """Return what this or an earlier start has noted as `name` for the process's present job, or None."""
+        with suppress(OSError, ValueError):
+            match json.loads(self._get_note_path(name).read_bytes()):
+                case {"format": 1, "value": value}:
+                    return value
+        return None
+
+    def write_note(self, name: str, value: object) -> None:
+        """Keep `value` for later starts of the command. Only the first process of the site writes it."""
+        if get_launcher_rank() == 0:
+            write_json(self._get_note_path(name), {"format": _FORMAT, "value": value})
+
+    def list_checkpoints(self) -> list[Path]:
+        """Return the paths to which the site has begun to save its present job, the newest first."""
+        return [Path(each) for each in self.read_note("checkpoints") or ()]
+
+    def add_checkpoint(self, path: str | os.PathLike[str]) -> None:
+        """Note that the site is about to save to `path`. Its folder may also hold the checkpoints of earlier jobs."""
+        paths = dict.fromkeys([Path(path).resolve(), *self.list_checkpoints()])
+        self.write_note("checkpoints", [str(each) for each in paths][:_KEPT_CHECKPOINTS])
+
+    def _get_note_path(self, name: str) -> Path:
+        return Path(self.folder, f"{name}-{process.job_number}.json")
+
+
+@dataclass
+class _Process:
+    """The state of a hosted process.
+
+    Attributes:
+        job_number: The number of the job that it trains now or next. It rises when a loop has finished.
+        is_joining: Whether it is inside `spread`.
+        open_sites: The number of its loops and runs that have joined the job, and not yet ended.
+    """
+
+    job_number: int = 1
+    is_joining: bool = False
+    open_sites: int = 0
+
+    @property
+    def is_site(self) -> bool:
+        """Whether what it trains now is a part of the job."""
+        return self.is_joining or self.open_sites > 0
+
+
+process = _Process()
+
+
+def note_checkpoint(path: str | os.PathLike[str]) -> None:
+    """Call `Hosting.add_checkpoint`, if this process is hosted."""
+    if is_hosted():
+        Hosting.read().add_checkpoint(path)
