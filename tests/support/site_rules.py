@@ -37,6 +37,7 @@ class Referee:
         self._highest = 0  # the latest round of an unfinished job in this store
         self._resumed = None  # the time and the position at which the job was resumed, until its next round
         self._claimants = set()
+        self._names = {}  # the sites of each round, by its number and history
         self._shares = {}  # by position, the part of the batch that each site has taken after that round
         self._replaced = []  # the earlier jobs in the store, each with the time of its end
         self._alone = []  # the times of the last rounds, if they had too few sites
@@ -175,6 +176,7 @@ class Referee:
     def _check_commit(self, before, job):
         now, number = self._world.now, job.position.round
         self.commits += 1
+        self._names[number, job.position.history] = set(map(get_name, job.last.weights))
         if number <= self._highest:
             lost = self._highest - before.position.round
             if not any(f"has lost {lost} round" in text for _, text in self._warnings):
@@ -215,6 +217,7 @@ class Referee:
         sites = [site for site in self._sites.values() if site.is_alive or site.name in ended]
         trained = {site.name for site in sites if site.checkpoint or site.has_trained}
         awaited = set(before.awaited or map(get_name, before.last.weights if before.last else ()))
+        awaited = awaited or self._names.get((position.round, position.history), set())  # Its checkpoint names them.
         are_all_back = awaited and awaited <= {site.name for site in sites}
         is_behind = before.has_progress and position.origin == before.position.origin and position < before.position
         if not are_all_back and (is_behind or len(trained) < min(position.sites, len(awaited) or math.inf)):
