@@ -1,9 +1,12 @@
 """A site and a coordinator with Windows's Python under Wine, beside a site on Linux. `.ci/windows` runs this."""
 
+import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from site_threads import wait_until
@@ -45,3 +48,28 @@ def test_killed_windows_site_returns_with_the_same_command_and_ends_with_the_wei
     assert any("windows" in entry.get("dropped", ()) for entry in runs[0].read_membership())
     assert runs[0].read_membership()[-1]["contributors"] == ["linux", "windows"]
     assert len({run.read_summary()["weights_sha256"] for run in runs}) == 1
+
+
+def test_windows_hosts_a_script_that_linux_joins_and_kills_its_processes_when_it_is_killed(tmp_path, request):
+    def start(python, *arguments):
+        process = subprocess.Popen(
+            [python, "-m", "anabranch", *arguments], cwd=tmp_path, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+        )
+        request.addfinalizer(process.communicate)
+        request.addfinalizer(process.kill)
+        return process
+
+    shutil.copy(Path(__file__).parents[1] / "launcher/hosted_loop.py", tmp_path)
+    host = start(WINDOWS, "host", "--listen", "127.0.0.1:0", "--start-sites", "2", "--", "python", "hosted_loop.py")
+    token = host.stdout.readline().split()[2].decode()
+    linux = start(sys.executable, "join", token, "--", sys.executable, "hosted_loop.py")
+    assert host.wait(scale_timeout(200)) == linux.wait(scale_timeout(60)) == 0
+    first, second = (json.loads(path.read_text()) for path in tmp_path.glob("result-*.json"))
+    assert first["weights"] == second["weights"]
+
+    (tmp_path / "child.py").write_text("import time; print('ready', flush=True); time.sleep(600)")
+    (tmp_path / "parent.py").write_text("import subprocess, sys; subprocess.run([sys.executable, 'child.py'])")
+    host = start(WINDOWS, "host", "--listen", "127.0.0.1:0", "--invite", "0", "--", "python", "parent.py")
+    assert host.stdout.readline().strip() == b"ready"
+    host.kill()
+    host.communicate(timeout=scale_timeout(60))  # The pipe ends only once no process holds it.

@@ -1,0 +1,203 @@
+"""What `host` and `join` do around any command: its arguments, signals and exit code, and the job's folder."""
+
+import json
+import os
+import signal
+import socket
+import sys
+import venv
+
+import psutil
+import pytest
+from launched import LOOPBACK, PYTHON, is_running, make_starter
+from site_threads import wait_until
+
+from anabranch.cli.main import main
+from anabranch.launcher.folder import JobFolder, JobRecord
+from anabranch.sites import Token
+from anabranch.utils.hosting import Hosting
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="tests/cli/test_windows_site.py covers Windows")
+
+WAITING = [PYTHON, "-c", "import time; print('waiting', flush=True); time.sleep(300)"]
+# A child in the command's session, and one in a session of its own, as torchrun starts its workers.
+TREE = """
+import signal, subprocess, sys, time
+child = "import time; print('ready', flush=True); time.sleep(300)"
+children = [subprocess.Popen([sys.executable, "-c", child], start_new_session=each) for each in (False, True)]
+signal.signal(signal.SIGINT, lambda *_: sys.exit(children[0].wait() and 7))
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(children[0].wait() and 8))
+print("ready", flush=True)
+time.sleep(300)
+"""
+
+
+@pytest.fixture
+def start(request, tmp_path):
+    return make_starter(request, tmp_path)
+
+
+@pytest.fixture
+def fail(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a command which must fail at once, and returns its message."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(*arguments):
+        assert main(arguments) == 2
+        return capsys.readouterr().err
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("host", "The training command is missing"),
+        ("host --invite 2 sh train.sh", "Write: anabranch host --invite 2 -- sh train.sh"),
+        ("host -- train.py --lr 1", "Write: anabranch host -- python train.py --lr 1"),
+        ("host -- no-such-tool", "There is no program no-such-tool"),
+        ("host -- CUDA_VISIBLE_DEVICES=1 sh", "Set environment variables before"),
+        ("host --try-site 2 -- sh", "Did you mean --try-sites?"),
+        ("host --try-sites 0 -- sh", "--try-sites must be from 1"),
+        ("host --try-sites two -- sh", "Pass an integer"),
+        ("host --try-sites 2 --listen 0.0.0.0:1 -- sh", "serves only this machine"),
+        ("host --token-file a --invite 2 -- sh", "--token-file cannot be combined with --invite"),
+        ("host --address hub -- sh", "has no port"),
+        ("host --resume -- sh", "no unfinished job"),
+        ("join missing.token -- sh", "Cannot read the token in missing.token"),
+        ("join anabranch2.cut -- sh", "damaged or incomplete token"),
+    ],
+)
+def test_mistake_is_named_with_its_remedy(arguments, message, fail):
+    assert message in fail(*arguments.split())
+
+
+def test_other_command_of_an_unfinished_job_is_shown_and_refused(fail):
+    JobFolder(1).write(JobRecord(["sh", "train.sh", "--lr", "0.1", "--fast"], state="begun"))
+    message = fail("host", "--", "sh", "train.sh", "--lr", "0.2", "--fast", "--long")
+    assert "`--lr 0.1` is now `--lr 0.2`, and `--long` is new. Pass --resume" in message
+
+
+def test_job_of_format_1_opens_and_a_newer_one_is_named(fail):
+    (JobFolder(1).path).mkdir(parents=True)
+    path = JobFolder(1).path / "job.json"
+    path.write_text('{"format": 1, "command": ["sh"], "state": "begun", "listen": "0.0.0.0:29400"}')
+    assert JobFolder.find_newest().read() == JobRecord(["sh"], "begun", listen="0.0.0.0:29400")
+    path.write_text('{"format": 2}')
+    assert "from a newer release" in fail("host", "--", "sh")
+    path.write_text("{")
+    assert "is damaged" in fail("host", "--", "sh")
+
+
+def test_taken_port_is_named_before_the_command_starts(fail, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        message = fail("host", "--address", address, "--", "touch", "started")
+    assert f"Cannot listen on {address}: Address already in use. Pass --listen" in message
+    assert not (tmp_path / "started").exists()
+
+
+@pytest.mark.parametrize(
+    ("folder", "moved"),
+    [("out/", "out-site2"), ("out-site2/v0", "out-site2/v0"), (".", "site2"), ("s3://bucket/a", "s3://bucket/a-site2")],
+)
+def test_further_site_on_this_machine_gets_an_output_folder_of_its_own(folder, moved):
+    assert Hosting("", "", "", "", "", output_name="site2").move_output(folder) == moved
+
+
+@pytest.mark.processes
+def test_command_gets_its_arguments_and_environment_and_the_launcher_loads_no_torch(start, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import os; os.environ['OWN_HOOK'] = __file__; value = 5")
+    script = (
+        "import json, os, sys, sitecustomize; variables = ('OWN_HOOK', 'MPLBACKEND', 'OPENBLAS_NUM_THREADS');"
+        "json.dump([sys.argv[1:], sitecustomize.value, *map(os.environ.get, variables)], open('seen.json', 'w'));"
+        "sys.exit(9)"
+    )
+    launcher = (
+        "import os, sys; del os.environ['OPENBLAS_NUM_THREADS'], os.environ['OWN_HOOK'];"
+        "from anabranch.cli.main import main; code = main(sys.argv[1:]);"
+        "print('loaded', sorted({'torch', 'tyro'} & set(sys.modules))); sys.exit(code)"
+    )
+    words = ["--lr", "1", "-h", "--help=x", "--", "two words", "$HOME"]
+    paths = os.pathsep.join([str(tmp_path), os.environ["PYTHONPATH"]])
+    run = start(
+        *("host", *LOOPBACK, "--", PYTHON, "-c", script, *words),
+        program=(PYTHON, "-c", launcher),
+        environment={"PYTHONPATH": paths, "MPLBACKEND": "module://own"},
+    )
+    assert "loaded []" in run.finish(9)
+    seen = json.loads((run.folder / "seen.json").read_text())
+    assert seen == [words, 5, str(tmp_path / "sitecustomize.py"), "module://own", None]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("flags", "cause"), [([], "has started no Trainer"), (["-I"], "Do not use python -I")])
+def test_command_that_ends_without_joining_is_an_error(flags, cause, start):
+    output = start("host", *LOOPBACK, "--", PYTHON, *flags, "-c", "pass").finish(3)
+    assert "has ended without joining the job" in output
+    assert cause in output
+
+
+@pytest.mark.processes
+def test_interpreter_without_anabranch_gets_its_pip_command(start, tmp_path):
+    venv.create(tmp_path / "bare", symlinks=True)
+    (tmp_path / "torch.py").touch()
+    python = tmp_path / "bare/bin/python"
+    run = start(
+        "host", *LOOPBACK, "--", "sh", "-c", f"PYTHONPATH=${{PYTHONPATH%%:*}}:.. {python} -c 'import torch'; true"
+    )
+    assert f"{python} -m pip install anabranch==" in run.finish(2)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 7), (signal.SIGTERM, 8), (9, -9)])
+def test_signal_reaches_the_whole_tree_and_no_process_is_left(number, code, start):
+    run = start("host", *LOOPBACK, "--", PYTHON, "-c", TREE)
+    run.await_text("ready\n", 3)
+    descendants = psutil.Process(run.process.pid).children(recursive=True)
+    run.process.send_signal(number)
+    run.finish(code)
+    wait_until(lambda: not any(map(is_running, descendants)), 10 if number == 9 else 0.1)
+
+
+@pytest.mark.processes
+def test_same_command_prints_the_same_tokens_and_other_commands_find_the_job(start, monkeypatch, capsys):
+    command = ("host", "--invite", "2", *LOOPBACK, "--", *WAITING)
+    first = start(*command)
+    first.await_text("waiting\n")
+    assert "already running in this folder" in start(*command).finish(2)
+    monkeypatch.chdir(first.folder)
+    token = Token.parse(first.read_token(), "")
+    assert main(["status", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["state"] == "not started"
+    assert main(["invite", "anna"]) == 0
+    assert Token.parse(capsys.readouterr().out, "").address == token.address
+    assert main(["revoke", "site3"]) == 0
+    first.process.terminate()
+    first.finish(143)
+    assert main(["status"]) == 1
+    assert "This folder's job is not running" in capsys.readouterr().err
+    second = start(*command[:3], "--", *WAITING)  # The job remembers where it listens.
+    second.await_text("waiting\n")
+    assert second.read_token() == token.reveal()
+    assert "as site3" in first.output
+    assert "as site3" not in second.output
+
+
+@pytest.mark.processes
+def test_join_keeps_a_typed_token_private_and_refuses_that_of_another_job(start):
+    host = start("host", *LOOPBACK, "--", *WAITING)
+    token = host.read_token()
+    secret = Token.parse(token, "").secret
+    friend = start("join", token, "--", *WAITING, place="friend")
+    friend.await_text("waiting\n")
+    for child in psutil.Process(friend.process.pid).children(recursive=True):
+        assert secret not in f"{child.cmdline()} {child.environ()}"
+    (saved,) = [path for path in friend.folder.rglob("*") if path.is_file() and secret in path.read_text()]
+    assert saved.stat().st_mode & 0o777 == 0o600
+    assert (friend.folder / ".anabranch/.gitignore").read_text().endswith("\n*\n")
+    other = start("host", *LOOPBACK, "--", *WAITING, place="other")
+    address = Token.parse(other.read_token(), "").address
+    refusal = start("join", token, "--join", address, "--", *WAITING, place="third").finish(2)
+    assert "does not fit this token" in refusal
+    assert secret not in refusal
