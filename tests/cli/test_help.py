@@ -50,7 +50,7 @@ def test_short_help_fits_one_screen_with_examples_and_a_way_to_more(command, sho
 
 def test_overview_lists_every_command_and_begins_with_those_for_sites():
     listed = re.findall(r"^  anabranch (\w+)   ", OVERVIEW, re.MULTILINE)
-    assert listed[:3] == ["plan", "train", "coordinator"]
+    assert listed[:3] == ["host", "join", "plan"]
     assert sorted(listed) == sorted(COMMANDS)
 
 
@@ -89,7 +89,12 @@ def test_examples_in_short_help_parse(text, monkeypatch):
     def parse_and_stop(*args: Any, parse: Any = tyro.cli, **kwargs: Any) -> None:
         raise Parsed(parse(*args, **kwargs))
 
+    def stop(*_: Any) -> None:
+        raise Parsed
+
     monkeypatch.setattr(tyro, "cli", parse_and_stop)
+    monkeypatch.setattr("anabranch.cli.host.host_job", stop)
+    monkeypatch.setattr("anabranch.cli.join.join_job", stop)
     block = re.sub(r"\\\n +", "", text.partition("Examples:\n")[2].partition("\n\n")[0])
     for line in block.splitlines():
         with pytest.raises(Parsed):

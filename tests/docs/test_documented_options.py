@@ -112,6 +112,8 @@ def read_command(line: int, text: str, *, is_prose: bool) -> Iterator[Mention]:
         return
     else:
         program, arguments = None, words
+    if program in ("host", "join") and "anabranch" in arguments:  # They do not read the options of their command.
+        yield from read_command(line, shlex.join(arguments[arguments.index("anabranch") :]), is_prose=is_prose)
     if any(map(FLAG.match, arguments)):
         yield Mention(line, program, tuple(arguments), is_prose)
     if "--strategies" in arguments[:-1]:  # The command parses each of them later, as the options of a run.
@@ -136,7 +138,12 @@ def parse_as_command(name: str, arguments: Sequence[str]) -> None:
 
     if "--config" in arguments[:-1]:  # It is read during parsing.
         Path(arguments[arguments.index("--config") + 1]).touch()
-    with mock.patch.object(tyro, "cli", parse_and_stop), suppress(Parsed):
+    with (
+        mock.patch.object(tyro, "cli", parse_and_stop),
+        mock.patch("anabranch.cli.host.host_job", side_effect=Parsed),
+        mock.patch("anabranch.cli.join.join_job", side_effect=Parsed),
+        suppress(Parsed),
+    ):
         _run_command([name, *arguments])
 
 

@@ -82,7 +82,7 @@ def test_readme_shows_the_real_output(ran: Ran) -> None:
 
 
 def test_commands_train_one_model_on_two_sites(ran: Ran) -> None:
-    first, second = (ran.folder / "runs" / site for site in ("east", "west"))
+    first, second = (ran.folder / "runs" / site for site in ("job-1", "job-1-site2"))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
     assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -48,7 +49,7 @@ TOOLS = {
         "out*/adapter_model.safetensors",
     ),
     "lightning": ("", f"python {LIGHTNING} --trainer.max_epochs 3", "**/checkpoints/*.ckpt"),
-    "llamafactory": ("llamafactory", "llamafactory-cli train IN/job.json", "out*/adapter_model.safetensors"),
+    "llamafactory": ("llamafactory", "llamafactory-cli train IN/job.yaml", "out*/adapter_model.safetensors"),
     "swift": (
         "ms-swift",
         "swift sft --model IN/model --model_type llama --template default --dataset IN/chats/train.jsonl --tuner_type "
@@ -71,7 +72,7 @@ def inputs(tmp_path_factory):
 
     folder = tmp_path_factory.mktemp("inputs")
     write_inputs(folder)
-    (folder / "job.json").write_text(json.dumps(LLAMA_FACTORY).replace("IN/", f"{folder}/"))
+    (folder / "job.yaml").write_text(json.dumps(LLAMA_FACTORY, indent=2).replace("IN/", f"{folder}/"))
     return folder
 
 
@@ -191,3 +192,16 @@ def test_lightnings_tuner_is_refused(start):
     assert "Lightning's Tuner trains several times" in start(
         "host", *LOOPBACK, "--", PYTHON, *LIGHTNING.split(), *finder
     ).finish(2)
+
+
+def test_recipe_for_accelerate_in_the_manual_saves_its_lone_weights_at_both_sites(start, tmp_path):
+    page = (HERE.parents[1] / "docs/reference/launcher.md").read_text(encoding="utf-8")
+    (tmp_path / "accelerated.py").write_text(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1])
+    script = (PYTHON, "../accelerated.py")
+    host = start("host", *LOOPBACK, "--start-sites", "2", "--strategy", "allreduce", "--", *script)
+    runs = [host, start("join", host.read_token(), "--", *script, place="friend"), start(program=script, place="alone")]
+    for run in runs:
+        run.finish()
+    first, second, alone = (load_file(run.folder / "trained/model.safetensors") for run in runs)
+    assert_equal(first, second)
+    torch.testing.assert_close(first, alone, atol=1e-5, rtol=0)

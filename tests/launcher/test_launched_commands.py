@@ -6,6 +6,7 @@ import signal
 import socket
 import sys
 import venv
+from contextlib import closing
 
 import psutil
 import pytest
@@ -13,9 +14,10 @@ from launched import LOOPBACK, PYTHON, is_running, make_starter
 from site_threads import wait_until
 
 from anabranch.cli.main import main
+from anabranch.launcher.coordinator import HostCoordinator
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.sites import Token
-from anabranch.utils.hosting import Hosting
+from anabranch.utils.hosted_site import HostedSite
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="tests/cli/test_windows_site.py covers Windows")
 
@@ -97,12 +99,28 @@ def test_taken_port_is_named_before_the_command_starts(fail, tmp_path):
     assert not (tmp_path / "started").exists()
 
 
+@pytest.mark.processes
+def test_wrong_strategy_is_named_before_the_command_starts(fail):
+    assert "Did you mean diloco?" in fail("host", "--strategy", "dilocco --every 4", "--", "sh").replace("'", "")
+
+
+def test_default_port_yields_to_the_next_if_it_is_taken(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as taken, closing(HostCoordinator(JobFolder(1))) as coordinator:
+        port = taken.getsockname()[1]
+        monkeypatch.setattr("anabranch.launcher.coordinator.DEFAULT_PORT", port)
+        record = coordinator.start(JobRecord())
+    chosen = int(record.listen.rpartition(":")[2])
+    assert port < chosen < port + 20
+    assert record.invited_address.endswith(f":{chosen}")
+
+
 @pytest.mark.parametrize(
     ("folder", "moved"),
     [("out/", "out-site2"), ("out-site2/v0", "out-site2/v0"), (".", "site2"), ("s3://bucket/a", "s3://bucket/a-site2")],
 )
 def test_further_site_on_this_machine_gets_an_output_folder_of_its_own(folder, moved):
-    assert Hosting("", "", "", "", "", output_name="site2").move_output(folder) == moved
+    assert HostedSite("", "", "", "", "", output_name="site2").move_output(folder) == moved
 
 
 @pytest.mark.processes

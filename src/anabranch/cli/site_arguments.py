@@ -6,7 +6,7 @@ from pathlib import Path
 from anabranch.errors import UsageError
 from anabranch.sites import check_same_coordinator, read_token
 from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options
-from anabranch.utils.hosting import Hosting
+from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
@@ -33,22 +33,22 @@ def list_joining_arguments(token_file: str, arguments: Sequence[str]) -> list[st
     return added
 
 
-def list_hosted_arguments(hosting: Hosting, arguments: Sequence[str], options: TrainArguments) -> list[str]:
-    """Return what makes `anabranch train` the site of `hosting`. `options` is the parsed form of its `arguments`."""
+def list_hosted_arguments(hosted: HostedSite, arguments: Sequence[str], options: TrainArguments) -> list[str]:
+    """Return what makes `anabranch train` the site of `hosted`. `options` is the parsed form of its `arguments`."""
     passed = list_flags(arguments) | list_named_options(arguments, options)
-    if "token_file" in passed and options.parallel.token_file == hosting.token_file:
+    if "token_file" in passed and options.parallel.token_file == hosted.token_file:
         return []  # This is a rank that the command has started itself.
     own_file = options.parallel.token_file if "token_file" in passed else None
-    check_same_coordinator(hosting.token_file, options.parallel.join if "join" in passed else None, None, own_file)
-    token = read_token(token_file=hosting.token_file)
+    check_same_coordinator(hosted.token_file, options.parallel.join if "join" in passed else None, None, own_file)
+    token = read_token(token_file=hosted.token_file)
     assert token is not None
-    added = _list_site_arguments(own_file or hosting.token_file, token.address, passed)
-    added += _list_job_arguments(hosting, passed) if hosting.is_first else ["--wait-for-job"]
+    added = _list_site_arguments(own_file or hosted.token_file, token.address, passed)
+    added += _list_job_arguments(hosted, passed) if hosted.is_first else ["--wait-for-job"]
     if "resume" in passed:
         return added
     is_named = "out" in passed and options.run.out
-    out = hosting.move_output(str(options.run.out) if is_named else Path("runs", hosting.run_name))
-    if not passed & _RESUMING and (not is_named or Path(out).resolve() in hosting.list_checkpoints()):
+    out = hosted.move_output(str(options.run.out) if is_named else Path("runs", hosted.run_name))
+    if not passed & _RESUMING and (not is_named or Path(out).resolve() in hosted.list_checkpoints()):
         added.append("--auto-resume")
     return [*added, f"--out={out}"]
 
@@ -69,14 +69,14 @@ def _list_site_arguments(token_file: str, address: str | None, passed: set[str])
     return added
 
 
-def _list_job_arguments(hosting: Hosting, passed: set[str]) -> list[str]:
+def _list_job_arguments(hosted: HostedSite, passed: set[str]) -> list[str]:
     added = []
     if "split_batches" not in passed:
-        added.append("--split-batches" if hosting.split_batches else "--no-split-batches")
-    if hosting.start_sites and "start_sites" not in passed:
-        added.append(f"--start-sites={hosting.start_sites}")
-    if hosting.strategy and "strategy" in passed:
-        notice(f"The command names a strategy of its own, so the launcher's ({hosting.strategy}) is ignored.")
-    elif hosting.strategy:
-        added += ["--strategy", hosting.strategy]
+        added.append("--split-batches" if hosted.split_batches else "--no-split-batches")
+    if hosted.start_sites and "start_sites" not in passed:
+        added.append(f"--start-sites={hosted.start_sites}")
+    if hosted.strategy and "strategy" in passed:
+        notice(f"The command names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
+    elif hosted.strategy:
+        added += ["--strategy", hosted.strategy]
     return added

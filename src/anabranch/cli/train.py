@@ -32,7 +32,7 @@ from anabranch.training.resume import keep_later_changes, load_run_config, resum
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.training.summary import format_main_result, format_summary_lines
 from anabranch.training.world import resolve_backend
-from anabranch.utils.hosting import Hosting, note_checkpoint, process
+from anabranch.utils.hosted_site import HostedSite, note_checkpoint, process
 from anabranch.utils.launch_info import (
     get_launcher_rank,
     is_hosted,
@@ -55,7 +55,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     if is_hosted():
-        arguments = [*arguments, *list_hosted_arguments(Hosting.read(), arguments, options)]
+        arguments = [*arguments, *list_hosted_arguments(HostedSite.read(), arguments, options)]
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
         process.open_sites += 1
     if options.run.backup is None:
@@ -108,7 +108,7 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
         warn_of_unused_processes()
     if is_hosted():
         note_checkpoint(resumed or str(config.run.out))
-        Hosting.read().leave_receipt("joined")
+        HostedSite.read().leave_receipt("joined")
     rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
     command = ["train", *rank_arguments, "--backend", config.parallel.world]
     if launcher := make_launcher(config):

@@ -6,6 +6,6 @@
     command.py         one running command and its tree of processes
     boot/, hooks.py, trainers.py   the code that runs inside those processes
 
-The launcher's own process imports neither torch nor tyro. It only hands a `Hosting` to the command, whose trainer is
+The launcher's own process imports neither torch nor tyro. It only hands a `HostedSite` to the command, whose trainer is
 attached by the `SpreadCallback` that a user could have added.
 """

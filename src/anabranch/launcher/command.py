@@ -17,7 +17,7 @@ from typing import IO
 from anabranch.errors import UsageError
 from anabranch.launcher.lines import say
 from anabranch.utils.formatting import shell_quote
-from anabranch.utils.hosting import Hosting
+from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.launch_info import HOSTED, is_hosted
 from anabranch.utils.platforms import (
     FORWARDED_SIGNALS,
@@ -49,6 +49,17 @@ kill_tree(int(pid), *sys.argv[1:])
 """
 
 
+_PARSER = """\
+import sys
+from anabranch.errors import UsageError
+from anabranch.strategies.registry.parser import parse_strategy
+try:
+    ":" in sys.argv[1].partition(" ")[0] or parse_strategy(sys.argv[1])  # Only the command can import a user's class.
+except UsageError as error:
+    print(error)
+"""
+
+
 def format_command(words: Sequence[str]) -> str:
     """Return `words` as a user would type them."""
     return " ".join(map(shell_quote, words))
@@ -73,10 +84,17 @@ def check_command(words: Sequence[str], usage: str) -> None:
     raise UsageError(f"There is no program {shell_quote(words[0])}. {remedy}")
 
 
-def kill_tree(pid: int, hosting: str, receipts: str) -> None:
-    """Kill all processes of the command that began as `pid` with that `hosting`, and delete its `receipts`."""
+def check_strategy(text: str) -> None:
+    """Raise a `UsageError` for a wrong --strategy, before the command loads its model. Only a child imports torch."""
+    result = subprocess.run([sys.executable, "-P", "-c", _PARSER, text], capture_output=True, text=True, check=False)
+    if result.stdout:
+        raise UsageError(result.stdout.strip())
+
+
+def kill_tree(pid: int, hosted: str, receipts: str) -> None:
+    """Kill the processes of the command that began as `pid` with that `hosted` text, and delete its `receipts`."""
     deadline = time.monotonic() + _LEFT_SECONDS
-    while (pids := find_tree(pid, HOSTED, hosting)) and time.monotonic() < deadline:
+    while (pids := find_tree(pid, HOSTED, hosted)) and time.monotonic() < deadline:
         for each in pids:
             signal_process(each, SIGKILL)
         time.sleep(0.01)
@@ -84,34 +102,34 @@ def kill_tree(pid: int, hosting: str, receipts: str) -> None:
 
 
 class Command:
-    """The command `words`, which starts at once as the site of `hosting`. `close` leaves none of its processes.
+    """The command `words`, which starts at once as the site of `hosted`. `close` leaves none of its processes.
 
     Args:
         words: The program and its arguments.
-        hosting: The site, without its receipts.
+        hosted: The site, without its receipts.
         environment: The variables to add to the launcher's.
         log: The file for its output. Default: the launcher's own input and output.
 
     Attributes:
-        hosting: The site.
+        hosted: The site.
         is_stopping: Whether the command has been sent a signal.
     """
 
     def __init__(
-        self, words: Sequence[str], hosting: Hosting, environment: Mapping[str, str], log: IO[bytes] | None = None
+        self, words: Sequence[str], hosted: HostedSite, environment: Mapping[str, str], log: IO[bytes] | None = None
     ) -> None:
-        self.hosting = replace(hosting, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"))
+        self.hosted = replace(hosted, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"))
         self._began = time.monotonic()
         self._has_warned = False
         self._deadline: float | None = None
         self.is_stopping = False
         self._undo = ExitStack()
-        self._undo.callback(delete_tree, Path(self.hosting.receipts), ignore_errors=True)
+        self._undo.callback(delete_tree, Path(self.hosted.receipts), ignore_errors=True)
         paths = os.pathsep.join(filter(None, [str(_BOOT), os.environ.get("PYTHONPATH")]))
         try:
             self._process = subprocess.Popen(
                 [shutil.which(words[0]) or words[0], *words[1:]],
-                env={**os.environ, **environment, "PYTHONPATH": paths, HOSTED: self.hosting.text},
+                env={**os.environ, **environment, "PYTHONPATH": paths, HOSTED: self.hosted.text},
                 stdin=subprocess.DEVNULL if log else None,
                 stdout=log,
                 stderr=log,
@@ -132,7 +150,7 @@ class Command:
         return self._process.pid
 
     def _start_reaper(self) -> Callable[[], object]:
-        arguments = (self.hosting.text, self.hosting.receipts)
+        arguments = (self.hosted.text, self.hosted.receipts)
         command = [sys.executable, "-P", "-c", _REAPER, *arguments]
         quiet = subprocess.DEVNULL
         reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True)
@@ -157,7 +175,7 @@ class Command:
         if code is None:
             self._warn_of_silence()
             return None
-        left = [] if IS_WINDOWS else find_tree(self.pid, HOSTED, self.hosting.text)
+        left = [] if IS_WINDOWS else find_tree(self.pid, HOSTED, self.hosted.text)
         if self._deadline is None:
             self._deadline = time.monotonic() + (_SAVING_SECONDS if self.is_stopping else _LEFT_SECONDS)
             for pid in [] if self.is_stopping else left:
@@ -170,11 +188,11 @@ class Command:
         if self._has_warned or time.monotonic() - self._began < _SILENT_SECONDS:
             return
         self._has_warned = True
-        if not (self.hosting.has_receipt("python") or self.hosting.has_receipt("joined")):
+        if not (self.hosted.has_receipt("python") or self.hosted.has_receipt("joined")):
             say(f"After a minute, this command is still no site. {self._explain_absence()}")
 
     def _explain_absence(self) -> str:
-        if self.hosting.has_receipt("python"):
+        if self.hosted.has_receipt("python"):
             return (
                 "It has started no Trainer of transformers or Lightning, and has not called spread. If it resets "
                 "PYTHONPATH for a child process, keep the old value in that."
@@ -188,9 +206,9 @@ class Command:
         """Return the launcher's exit code after the command's `code`, and say why if they differ."""
         if code:
             return code
-        if self.hosting.has_receipt("refused"):
+        if self.hosted.has_receipt("refused"):
             return 2
-        if self.hosting.has_receipt("joined"):
+        if self.hosted.has_receipt("joined"):
             return 0
         say(f"The command has ended without joining the job. {self._explain_absence()}")
         return NOT_JOINED
@@ -201,16 +219,21 @@ class Command:
 
 
 class Signals:
-    """The signals that have reached the launcher, which it passes on to its `commands`.
+    """The signals that have reached the launcher, which it passes on to its commands.
 
     Attributes:
         received: Their numbers.
-        commands: The commands that get them.
     """
 
     def __init__(self) -> None:
         self.received = list[int]()
-        self.commands = list[Command]()
+        self._commands = list[Command]()
+
+    def add(self, command: Command) -> None:
+        """Pass all signals on to `command`, also one that has arrived while it started."""
+        self._commands.append(command)
+        if self.received:
+            command.send_signal(self.received[0])
 
     @contextmanager
     def forwarding(self) -> Iterator[None]:
@@ -221,10 +244,10 @@ class Signals:
                     # What `nohup` ignores stays ignored. But a shell's background jobs ignore SIGINT unasked.
                     if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
                         undo.callback(signal.signal, number, signal.signal(number, self._forward))
-                undo.callback(share_suspension(lambda: [each.pid for each in self.commands]))
+                undo.callback(share_suspension(lambda: [each.pid for each in self._commands]))
             yield
 
     def _forward(self, number: int, _frame: object) -> None:
         self.received.append(number)
-        for command in self.commands:
+        for command in self._commands:
             command.send_signal(SIGKILL if len(self.received) >= _LAST_SIGNAL else number)

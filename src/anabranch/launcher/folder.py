@@ -21,7 +21,7 @@ from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.sites import KeyFolder, Token
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.hosting import Hosting
+from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.platforms import delete_file, rename, try_lock
 
 ROOT = Path(".anabranch")
@@ -77,9 +77,11 @@ class SiteFolder:
         """The site's private copy of its token."""
         return self.path / "site.token"
 
-    def make_hosting(self, run_name: str, **options: Any) -> Hosting:
-        """Return what the site's command is told. `options` are further fields of `Hosting`."""
-        return Hosting(__version__, str(self.token_file.resolve()), str(self.path.resolve()), "", run_name, **options)
+    def describe(self, run_name: str, **options: Any) -> HostedSite:
+        """Return what the site's command is told. `options` are further fields of `HostedSite`."""
+        return HostedSite(
+            __version__, str(self.token_file.resolve()), str(self.path.resolve()), "", run_name, **options
+        )
 
     def forget_job(self) -> None:
         """Delete the notes with which the site would resume. The tool's checkpoints stay."""

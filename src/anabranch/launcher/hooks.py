@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
 from anabranch.launcher.lines import append_to_log, say
-from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import Notice
 from anabranch.utils.status import set_default_printer
@@ -24,10 +24,10 @@ _LINES_TO_ADD = """\
 
 def patch_module(module: ModuleType) -> None:
     """Patch a `module` that `boot/sitecustomize.py` watches, right after its import."""
-    hosting = Hosting.read()
+    hosted = HostedSite.read()
     _route_messages()
     if module.__name__ == "torch":
-        if not hosting.allows_other_steps:
+        if not hosted.allows_other_steps:
             from torch.optim.optimizer import register_optimizer_step_pre_hook
 
             register_optimizer_step_pre_hook(_check_step)
@@ -35,16 +35,16 @@ def patch_module(module: ModuleType) -> None:
     from anabranch.launcher import trainers
 
     if module.__name__ == "transformers.trainer":
-        trainers.patch_trainer(module, hosting, refuse)
+        trainers.patch_trainer(module, hosted, refuse)
     elif module.__name__ == "transformers.training_args":
-        trainers.patch_training_arguments(module, hosting)
+        trainers.patch_training_arguments(module, hosted)
     else:
-        trainers.patch_lightning(module, hosting, refuse)
+        trainers.patch_lightning(module, hosted, refuse)
 
 
 def refuse(message: str, lines: str = "") -> NoReturn:
     """End the process with `message` and some `lines` to copy. A tool could catch an `Exception`, and train on."""
-    Hosting.read().leave_receipt("refused")
+    HostedSite.read().leave_receipt("refused")
     if get_launcher_rank() == 0:
         say(message)
         if lines:
@@ -69,7 +69,7 @@ def _check_step(optimizer: object, *_: object) -> None:
 @cache
 def _route_messages() -> None:
     """Show Anabranch's status, notices and errors as plain lines. The user did not write the code that calls it."""
-    log = Path(Hosting.read().folder, "site.log")
+    log = Path(HostedSite.read().folder, "site.log")
     shown = set[str]()
     show_warning = warnings.showwarning
     show_error = sys.excepthook

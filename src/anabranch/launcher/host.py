@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, format_command
+from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy, format_command
 from anabranch.launcher.coordinator import (
     LOOPBACK,
     HostCoordinator,
@@ -66,6 +66,8 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
     """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
     _check_options(options)
     check_command(command, "anabranch host")
+    if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
+        check_strategy(str(options.strategy))
     folder, record = _choose_job(options, list(command))
     with ExitStack() as undo:
         lock = undo.enter_context(ExitStack())
@@ -240,7 +242,7 @@ class _Host:
     def _start_site(self, name: str) -> Command:
         options = self._options
         is_first = name == HOST
-        hosting = self._folder.get_site(name).make_hosting(
+        hosted = self._folder.get_site(name).describe(
             str(self._record.run_name),
             is_first=is_first,
             strategy=self._record.strategy if is_first else None,
@@ -253,8 +255,8 @@ class _Host:
         if options.try_sites:
             environment |= _share_machine(options.try_sites)
         log = None if is_first else self._undo.enter_context(self._get_log(name).open("wb"))
-        command = self._undo.enter_context(closing(Command(self._record.command, hosting, environment, log)))
-        self._signals.commands.append(command)
+        command = self._undo.enter_context(closing(Command(self._record.command, hosted, environment, log)))
+        self._signals.add(command)
         return command
 
     def _follow(self, command: Command) -> tuple[dict[str, Any] | None, list[str]]:
@@ -263,7 +265,7 @@ class _Host:
         status, lines = self._coordinator.follow() if self._coordinator else (None, [])
         if self._coordinator and status is None:
             self._coordinator.take_over(self._record)
-        has_begun = status["round"] > 0 if status else command.hosting.has_receipt("joined")
+        has_begun = status["round"] > 0 if status else command.hosted.has_receipt("joined")
         if has_begun and self._record.state == "new":
             self._save(state="begun")
         return status, lines
@@ -286,7 +288,7 @@ class _Host:
     def _end_trials(self, first: Command, *, has_failed: bool) -> None:
         """Wait for the further sites of --try-sites. Stop those that have no job to finish."""
         for trial in self._trials.values():
-            if not trial.is_stopping and (has_failed or not trial.hosting.has_receipt("joined")):
+            if not trial.is_stopping and (has_failed or not trial.hosted.has_receipt("joined")):
                 trial.send_signal(signal.SIGTERM)
         while self._trials:
             self._follow(first)

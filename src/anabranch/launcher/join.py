@@ -54,13 +54,13 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
         save_token(token, site.token_file)
         if options.new:
             site.forget_job()
-        hosting = site.make_hosting(site.path.name, allows_other_steps=options.allow_other_steps)
-        with closing(Command(command, hosting, {})) as running:
-            signals.commands.append(running)
+        hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps)
+        with closing(Command(command, hosted, {})) as running:
+            signals.add(running)
             while (code := running.poll()) is None:
                 time.sleep(TICK_SECONDS)
             code = running.judge(code)
-            has_joined = running.hosting.has_receipt("joined")
+            has_joined = running.hosted.has_receipt("joined")
         if code == 0 and not signals.received:
             site.forget_job()
         elif has_joined:

@@ -15,9 +15,7 @@ def say(message: str, command: str = "") -> None:
     text = "\n".join([*lines, f"  {escape_unprintable(command)}"] if command else lines)
     with suppress(OSError, ValueError):  # The terminal may have been closed.
         if bars := sys.modules.get("tqdm"):
-            # In a file, a bar that tqdm clears stays on the line.
-            has_bar = not sys.stderr.isatty() and getattr(bars.tqdm, "_instances", None)
-            bars.tqdm.write(f"\n{text}" if has_bar else text, file=sys.stderr)
+            bars.tqdm.write(text, file=sys.stderr)
         else:
             print(text, file=sys.stderr)
         sys.stderr.flush()

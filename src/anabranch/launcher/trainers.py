@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.status import announce
 
 Refuse = Callable[[str], NoReturn]
@@ -26,7 +26,7 @@ class _Terminated(KeyboardInterrupt):
     """SIGTERM, in the form after which a site saves a checkpoint."""
 
 
-def patch_trainer(module: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
+def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> None:
     """Let the `Trainer` in this `module` of transformers join the job when it trains."""
     import transformers
 
@@ -51,7 +51,7 @@ def patch_trainer(module: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
         if not any(isinstance(each, SpreadCallback) for each in self.callback_handler.callbacks):
             self.add_callback(SpreadCallback(strict=not resume_from_checkpoint))
         checkpoint = resume_from_checkpoint or _find_checkpoint(
-            hosting, lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file()
+            hosted, lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file()
         )
         with _saving_on_sigterm():
             return train(self, checkpoint, trial, *args, **rest)
@@ -59,21 +59,21 @@ def patch_trainer(module: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
     module.Trainer.train = train_as_site
 
 
-def patch_training_arguments(module: ModuleType, hosting: Hosting) -> None:
+def patch_training_arguments(module: ModuleType, hosted: HostedSite) -> None:
     """Give a site that shares its machine an `output_dir` of its own, before the tool looks into that."""
-    if not hosting.output_name:
+    if not hosted.output_name:
         return
     complete = module.TrainingArguments.__post_init__
 
     @wraps(complete)
     def complete_and_move(self: Any) -> None:
         complete(self)
-        self.output_dir = hosting.move_output(self.output_dir)
+        self.output_dir = hosted.move_output(self.output_dir)
 
     module.TrainingArguments.__post_init__ = complete_and_move
 
 
-def patch_lightning(package: ModuleType, hosting: Hosting, refuse: Refuse) -> None:
+def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> None:
     """Let the `Trainer` of this `package` of Lightning join the job when it fits a module."""
     fit = package.Trainer.fit
     signature = inspect.signature(fit)
@@ -91,18 +91,18 @@ def patch_lightning(package: ModuleType, hosting: Hosting, refuse: Refuse) -> No
         own_checkpoint = call.arguments.get("ckpt_path")
         if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
             self.callbacks.insert(0, SpreadCallback(strict=not own_checkpoint))
-        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosting, Path.is_file)
+        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, Path.is_file)
         return fit(*call.args, **call.kwargs)
 
     package.Trainer.fit = fit_as_site
-    if hosting.output_name:
-        _move_argument(package.Trainer, "default_root_dir", hosting, default=".")
-        _move_argument(package.callbacks.ModelCheckpoint, "dirpath", hosting)
-        _move_argument(package.loggers.CSVLogger, "save_dir", hosting)
-        _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosting)
+    if hosted.output_name:
+        _move_argument(package.Trainer, "default_root_dir", hosted, default=".")
+        _move_argument(package.callbacks.ModelCheckpoint, "dirpath", hosted)
+        _move_argument(package.loggers.CSVLogger, "save_dir", hosted)
+        _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosted)
 
 
-def _move_argument(kind: Any, name: str, hosting: Hosting, default: str | None = None) -> None:
+def _move_argument(kind: Any, name: str, hosted: HostedSite, default: str | None = None) -> None:
     """Let the class `kind` get the site's own counterpart of the folder in its argument `name`."""
     initialize = kind.__init__
     signature = inspect.signature(initialize)
@@ -111,15 +111,15 @@ def _move_argument(kind: Any, name: str, hosting: Hosting, default: str | None =
     def initialize_moved(*args: Any, **keywords: Any) -> None:
         call = signature.bind(*args, **keywords)
         if folder := call.arguments.get(name) or default:
-            call.arguments[name] = hosting.move_output(folder)
+            call.arguments[name] = hosted.move_output(folder)
         initialize(*call.args, **call.kwargs)
 
     kind.__init__ = initialize_moved
 
 
-def _find_checkpoint(hosting: Hosting, is_complete: Callable[[Path], bool]) -> str | None:
+def _find_checkpoint(hosted: HostedSite, is_complete: Callable[[Path], bool]) -> str | None:
     """Return the newest complete checkpoint that this site has saved in its present job."""
-    for path in filter(is_complete, hosting.list_checkpoints()):
+    for path in filter(is_complete, hosted.list_checkpoints()):
         announce(f"This site resumes from {path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}.")
         return str(path)
     return None

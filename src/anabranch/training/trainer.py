@@ -20,7 +20,7 @@ from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, split_phase_r
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.workload import RankPhases, Summary, Workload
-from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
@@ -60,8 +60,8 @@ class Trainer:
             Interrupted: A signal arrived, and a checkpoint was written.
             StorageError: A file cannot be written.
         """
-        if is_hosted() and not (process.is_site or Hosting.read().allows_other_steps):
-            Hosting.read().leave_receipt("refused")
+        if is_hosted() and not (process.is_site or HostedSite.read().allows_other_steps):
+            HostedSite.read().leave_receipt("refused")
             raise UsageError(
                 "This program trains with Anabranch's own trainer, which would train alone here. Let the launcher run "
                 "`anabranch train` instead, or run the program without the launcher, and pass token_file to fit."

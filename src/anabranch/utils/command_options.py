@@ -152,6 +152,7 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
         )
         for field in fields
     ]
+    options.sort(key=lambda option: option.owner is not kind)  # The help begins with the command's own.
     if "--help" in arguments:
         raise HelpRequest(options, description, None)
     check_positionals(arguments, options, command)

@@ -23,7 +23,7 @@ STORE = "ANABRANCH_STORE"
 """Environment variable, set by the launcher of `--backend torch`: path of the ranks' rendezvous file."""
 
 HOSTED = "ANABRANCH_HOSTED"
-"""Environment variable, set by `anabranch host` and `join`: the `Hosting` of the command's processes, as JSON."""
+"""Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 
 # Variables with the rank and the world size. Inner launchers come first, because their processes also inherit the
 # variables of outer launchers.

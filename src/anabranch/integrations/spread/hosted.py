@@ -15,7 +15,7 @@ from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, fin
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.fields import DefaultStr
-from anabranch.utils.hosting import Hosting, process
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
@@ -35,7 +35,7 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     completing = joining(strategy, options, may_resume=may_resume)
     with nullcontext((strategy, options)) if process.is_joining else completing as (strategy, options):
         replica = spread(module, optimizer, strategy, **options)
-    Hosting.read().leave_receipt("joined")
+    HostedSite.read().leave_receipt("joined")
     process.open_sites += 1
     call_at_end(replica, _end_job)
     return replica
@@ -47,23 +47,23 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
 
     A further site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
     """
-    hosting = Hosting.read()
+    hosted = HostedSite.read()
     given = {name: value for name, value in options.items() if value is not None}
     if given.get("survive"):
         raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
     check_same_coordinator(
-        hosting.token_file, given.get("join", given.get("store")), given.get("token"), given.get("token_file")
+        hosted.token_file, given.get("join", given.get("store")), given.get("token"), given.get("token_file")
     )
-    job_strategy, splits = _find_job_options(hosting, may_resume=may_resume)
-    added: dict[str, Any] = {"start_sites": hosting.start_sites}
+    job_strategy, splits = _find_job_options(hosted, may_resume=may_resume)
+    added: dict[str, Any] = {"start_sites": hosted.start_sites}
     if not given.keys() & {"token", "token_file"}:
-        added["token_file"] = hosting.token_file
+        added["token_file"] = hosted.token_file
     if "examples_per_step" not in given:
         added["split_batches"] = splits
     if isinstance(strategy, DefaultStr):
         strategy = job_strategy or strategy
-    elif hosting.strategy:
-        notice(f"The script names a strategy of its own, so the launcher's ({hosting.strategy}) is ignored.")
+    elif hosted.strategy:
+        notice(f"The script names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
     if process.job_number > 1:
         given["agree"] = {**given.get("agree", {}), TRAINING_NUMBER: process.job_number}
     process.is_joining = True
@@ -79,13 +79,13 @@ def _end_job(error: BaseException | None) -> None:
         process.job_number += 1
 
 
-def _find_job_options(hosting: Hosting, *, may_resume: bool) -> tuple[str | None, bool]:
+def _find_job_options(hosted: HostedSite, *, may_resume: bool) -> tuple[str | None, bool]:
     """Return the job's strategy, and whether it splits its batches."""
-    if hosting.is_first:
-        return hosting.strategy, hosting.split_batches
-    if may_resume and (noted := hosting.read_note("options")):
+    if hosted.is_first:
+        return hosted.strategy, hosted.split_batches
+    if may_resume and (noted := hosted.read_note("options")):
         return noted["strategy"], noted["split_batches"]
-    relay: Any = find_coordinator(find_token_address(token_file=hosting.token_file), token_file=hosting.token_file)
+    relay: Any = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
     with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
         job = lobby.wait_for_turn()
     assert job is not None
@@ -93,7 +93,7 @@ def _find_job_options(hosting: Hosting, *, may_resume: bool) -> tuple[str | None
     # It comes from another machine, and any other name could be the path of code to import.
     strategy = name if isinstance(name, str) and name in CATALOGUE else None
     splits = bool(job.splits or job.definition.splits)
-    hosting.write_note("options", {"strategy": strategy, "split_batches": splits})
+    hosted.write_note("options", {"strategy": strategy, "split_batches": splits})
     return strategy, splits
 
 

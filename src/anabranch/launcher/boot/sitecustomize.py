@@ -20,18 +20,18 @@ _HOSTED = "ANABRANCH_HOSTED"
 _WATCHED = ("torch", "transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning")
 
 
-def _patch(module: ModuleType, hosting: dict[str, Any]) -> None:
+def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
     try:
         from anabranch import __version__
 
-        problem = "" if __version__ == hosting["version"] else f"has Anabranch {__version__}"
+        problem = "" if __version__ == hosted["version"] else f"has Anabranch {__version__}"
     except ImportError:
         problem = "lacks Anabranch"
     if problem:
-        _leave_receipt(hosting, "refused")
+        _leave_receipt(hosted, "refused")
         print(
             f"anabranch: The command's Python {problem}, but needs the launcher's release. Run:\n"
-            f"  {sys.executable} -m pip install anabranch=={hosting['version']}",
+            f"  {sys.executable} -m pip install anabranch=={hosted['version']}",
             file=sys.stderr,
         )
         raise SystemExit(2)
@@ -40,17 +40,17 @@ def _patch(module: ModuleType, hosting: dict[str, Any]) -> None:
     patch_module(module)
 
 
-def _leave_receipt(hosting: dict[str, Any], event: str) -> None:
-    with suppress(OSError), open(os.path.join(hosting["receipts"], event), "ab"):
+def _leave_receipt(hosted: dict[str, Any], event: str) -> None:
+    with suppress(OSError), open(os.path.join(hosted["receipts"], event), "ab"):
         pass
 
 
 class _Loader:
     """A wrapper of the `loader` of one module, which patches that module once it has run."""
 
-    def __init__(self, loader: Any, hosting: dict[str, Any]) -> None:
+    def __init__(self, loader: Any, hosted: dict[str, Any]) -> None:
         self._loader = loader
-        self._hosting = hosting
+        self._hosted = hosted
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -60,14 +60,14 @@ class _Loader:
         if module.__spec__:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        _patch(module, self._hosting)
+        _patch(module, self._hosted)
 
 
 class _Finder:
     """An import hook that lets the other hooks find a watched module, and wraps its loader."""
 
-    def __init__(self, hosting: dict[str, Any]) -> None:
-        self._hosting = hosting
+    def __init__(self, hosted: dict[str, Any]) -> None:
+        self._hosted = hosted
         self._searched: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -80,7 +80,7 @@ class _Finder:
         finally:
             self._searched.discard(name)
         if spec and spec.loader and not isinstance(spec.loader, _Loader):
-            spec.loader = _Loader(spec.loader, self._hosting)  # type: ignore[assignment]
+            spec.loader = _Loader(spec.loader, self._hosted)  # type: ignore[assignment]
         return spec
 
 
@@ -95,7 +95,7 @@ def _run_hidden_sitecustomize() -> None:
 
 if __name__ == "sitecustomize":
     if _HOSTED in os.environ:
-        _hosting = json.loads(os.environ[_HOSTED])
-        _leave_receipt(_hosting, "python")
-        sys.meta_path.insert(0, _Finder(_hosting))
+        _hosted = json.loads(os.environ[_HOSTED])
+        _leave_receipt(_hosted, "python")
+        sys.meta_path.insert(0, _Finder(_hosted))
     _run_hidden_sitecustomize()

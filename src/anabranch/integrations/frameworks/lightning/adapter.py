@@ -18,7 +18,7 @@ from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
 from anabranch.integrations.spread.progress import LoopProgress
-from anabranch.utils.hosting import note_checkpoint
+from anabranch.utils.hosted_site import note_checkpoint
 
 
 class LightningAdapter(Adapter):

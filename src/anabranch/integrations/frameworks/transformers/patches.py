@@ -22,7 +22,7 @@ from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_bytes
-from anabranch.utils.hosting import note_checkpoint
+from anabranch.utils.hosted_site import note_checkpoint
 from anabranch.utils.status import logger
 
 

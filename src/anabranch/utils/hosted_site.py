@@ -17,7 +17,7 @@ _KEPT_CHECKPOINTS = 10
 
 
 @dataclass(frozen=True)
-class Hosting:
+class HostedSite:
     """The site that a command is to be.
 
     Attributes:
@@ -47,8 +47,8 @@ class Hosting:
     allows_other_steps: bool = False
 
     @classmethod
-    def read(cls) -> "Hosting":
-        """Return the hosting of this process, which `is_hosted`."""
+    def read(cls) -> "HostedSite":
+        """Return the site of this process, which `is_hosted`."""
         return cls(**json.loads(os.environ[HOSTED]))
 
     @property
@@ -124,6 +124,6 @@ process = _Process()
 
 
 def note_checkpoint(path: str | os.PathLike[str]) -> None:
-    """Call `Hosting.add_checkpoint`, if this process is hosted."""
+    """Call `HostedSite.add_checkpoint`, if this process is hosted."""
     if is_hosted():
-        Hosting.read().add_checkpoint(path)
+        HostedSite.read().add_checkpoint(path)
