@@ -95,7 +95,7 @@ def test_examples_in_short_help_parse(text, monkeypatch):
     monkeypatch.setattr(tyro, "cli", parse_and_stop)
     monkeypatch.setattr("anabranch.cli.host.host_job", stop)
     monkeypatch.setattr("anabranch.cli.join.join_job", stop)
-    block = re.sub(r"\\\n +", "", text.partition("Examples:\n")[2].partition("\n\n")[0])
+    block = re.sub(r"\\\n +", "", re.search(r"Examples:\n((?: .*\n)+)", text)[1])
     for line in block.splitlines():
         with pytest.raises(Parsed):
             main(shlex.split(line.partition("anabranch ")[2].partition("  ")[0].partition(" > ")[0]))
