@@ -137,6 +137,11 @@ def test_trl_job_takes_late_returning_and_larger_sites_and_resumes_after_all_wer
     host.await_text("starts at round 0")
     friend = start_friend("trl", *arguments)
     friend.await_text("with the state of host")
+    wait_until(lambda: any(friend.folder.glob("out/*/trainer_state.json")), 100)
+    friend.kill()
+    friend = start_friend("trl", *arguments)
+    friend.await_text("with the state of host")
+    assert "This site resumes from" in friend.output
     friend.kill()
     friend = start_friend(*torchrun, *arguments[1:])
     friend.await_text("with the state of host")

@@ -200,6 +200,7 @@ def test_same_command_prints_the_same_tokens_and_other_commands_find_the_job(sta
     assert second.read_token() == token.reveal()
     assert "as site3" in first.output
     assert "as site3" not in second.output
+    assert "The token of site3 was revoked" in second.output
 
 
 @pytest.mark.processes

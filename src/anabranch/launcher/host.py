@@ -145,6 +145,8 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         record = replace(record, address=None, listen=None)
     if options.token_file:
         record = replace(record, token_file=str(Path(options.token_file).resolve()))
+    elif options.address or options.listen or options.invite or options.try_sites:  # They ask for a coordinator here.
+        record = replace(record, token_file=None)
     splits = record.split_batches if options.split_batches is None else options.split_batches
     return replace(record, strategy=options.strategy or record.strategy, split_batches=splits)
 
@@ -221,6 +223,8 @@ class _Host:
             if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
                 say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
                 print_line(f"  anabranch join {token.reveal()} -- {format_command(self._record.command)}")
+            else:
+                say(f"The token of {name} was revoked. `anabranch invite NAME` prints another.")
         host, port = parse_relay_address(invited)
         if count and is_loopback(host):
             say(f"Only this machine can reach {host}. For others, pass --address HOST:{port}, or forward that port.")

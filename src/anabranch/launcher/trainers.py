@@ -51,7 +51,9 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
         if not any(isinstance(each, SpreadCallback) for each in self.callback_handler.callbacks):
             self.add_callback(SpreadCallback(strict=not resume_from_checkpoint))
         checkpoint = resume_from_checkpoint or _find_checkpoint(
-            hosted, lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file()
+            hosted,
+            self.args.world_size,
+            lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file(),
         )
         with _saving_on_sigterm():
             return train(self, checkpoint, trial, *args, **rest)
@@ -91,7 +93,8 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         own_checkpoint = call.arguments.get("ckpt_path")
         if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
             self.callbacks.insert(0, SpreadCallback(strict=not own_checkpoint))
-        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, Path.is_file)
+        processes = self.num_devices * self.num_nodes
+        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, processes, Path.is_file)
         return fit(*call.args, **call.kwargs)
 
     package.Trainer.fit = fit_as_site
@@ -117,8 +120,17 @@ def _move_argument(kind: Any, name: str, hosted: HostedSite, default: str | None
     kind.__init__ = initialize_moved
 
 
-def _find_checkpoint(hosted: HostedSite, is_complete: Callable[[Path], bool]) -> str | None:
-    """Return the newest complete checkpoint that this site has saved in its present job."""
+def _find_checkpoint(hosted: HostedSite, processes: int, is_complete: Callable[[Path], bool]) -> str | None:
+    """Return the newest complete checkpoint that this site, now of that many `processes`, has saved in its job."""
+    earlier = hosted.read_note("processes") or processes
+    # Without its checkpoint, the first site could start the job again. So it gets the callback's error.
+    is_unusable = earlier != processes and not hosted.is_first
+    if is_unusable:
+        hosted.write_note("checkpoints", [])
+        announce("This site's checkpoints are for another number of processes, so it takes the job's state instead.")
+    hosted.write_note("processes", processes)
+    if is_unusable:
+        return None
     for path in filter(is_complete, hosted.list_checkpoints()):
         announce(f"This site resumes from {path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}.")
         return str(path)

@@ -27,6 +27,7 @@ from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, split_keywords
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
 FORMAT = 5
@@ -425,6 +426,10 @@ class Attachment:
         return tensors, header, problem
 
     def _restart(self, problem: str) -> None:
+        if self._strict and is_hosted():
+            raise CheckpointError(
+                f"{problem} Resume with the original setup. To do without this checkpoint, pass --new to the launcher."
+            )
         if self._strict:
             raise CheckpointError(
                 f"{problem} Resume from another checkpoint or with the original setup, or pass strict=False to "
