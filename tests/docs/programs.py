@@ -190,4 +190,5 @@ PROGRAMS: dict[str, Callable[[Sequence[str]], None]] = {
     **{name: exists(name) for name in ("pytest", "ruff", "mypy", "sphinx-build")},
     **{name: exists(name) for name in (".ci/run", ".ci/full", ".ci/check", ".ci/cuda", ".ci/windows", ".ci/versions")},
     ".ci/beside": exists(".ci/beside"),
+    ".ci/tools": exists(".ci/tools"),
 }

@@ -15,6 +15,6 @@ command resumes the job with the same tokens. The exit code is that of COMMAND.
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch host` with the command-line `arguments`, and return the exit code."""
-    own, command = split_command(arguments)
+    flags, command = split_command(arguments)
     check_dashes(arguments, "anabranch host")
-    return host_job(parse_plain_options(HostOptions, own, "anabranch host", DESCRIPTION), command)
+    return host_job(parse_plain_options(HostOptions, flags, "anabranch host", DESCRIPTION), command)

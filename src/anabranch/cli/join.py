@@ -29,8 +29,8 @@ def main(arguments: Sequence[str]) -> int:
     if not has_token and "--help" not in split_command(others)[0]:
         raise UsageError("`anabranch join` needs the token's file first, as in: anabranch join west.token book.txt")
     if has_command("join", arguments):
-        own, command = split_command(others)
-        options = parse_plain_options(JoinOptions, own, "anabranch join", COMMAND_DESCRIPTION)
+        flags, command = split_command(others)
+        options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
         return join_job(arguments[0], options, command)
     # The launcher needs none of these, which import torch.
     from anabranch.cli import train

@@ -135,9 +135,9 @@ def _run_command(arguments: list[str]) -> int:
     name, *rest = arguments
     if name not in COMMANDS:
         raise unknown_name("command", name, COMMANDS)
-    own = split_command(rest)[0] if has_command(name, rest) else rest
-    launched = rest[len(own) :]  # The user's command is none of our business.
-    rest = own
+    flags = split_command(rest)[0] if has_command(name, rest) else rest
+    launched = rest[len(flags) :]  # The user's command is none of our business.
+    rest = flags
     if "-h" in rest:
         _print_help(SUMMARIES[name])
         return 0

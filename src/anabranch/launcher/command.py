@@ -202,7 +202,7 @@ class Command:
             "the launcher inside any container."
         )
 
-    def judge(self, code: int) -> int:
+    def find_exit_code(self, code: int) -> int:
         """Return the launcher's exit code after the command's `code`, and say why if they differ."""
         if code:
             return code

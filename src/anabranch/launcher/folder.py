@@ -78,7 +78,7 @@ class SiteFolder:
         return self.path / "site.token"
 
     def describe(self, run_name: str, **options: Any) -> HostedSite:
-        """Return what the site's command is told. `options` are further fields of `HostedSite`."""
+        """Return the site as its command sees it. `options` are further fields of `HostedSite`."""
         return HostedSite(
             __version__, str(self.token_file.resolve()), str(self.path.resolve()), "", run_name, **options
         )

@@ -102,8 +102,8 @@ def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, Jo
             raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
         return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
     if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
-        kept = {name: getattr(record, name) for name in ("address", "listen", "invited_address")}
-        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **kept)
+        addresses = {name: getattr(record, name) for name in ("address", "listen", "invited_address")}
+        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **addresses)
     if record.command != command and not options.resume:
         raise UsageError(
             f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
@@ -190,7 +190,7 @@ class _Host:
                 self._follow(command)
                 self._collect_trials(command)
             self._follow(command)
-            code = self._trial_code or command.judge(code)
+            code = self._trial_code or command.find_exit_code(code)
             if code == 0 and not self._signals.received:
                 self._save(state="finished")
             self._end_trials(command, has_failed=bool(code))
@@ -280,7 +280,7 @@ class _Host:
             if (code := trial.poll()) is None:
                 continue
             del self._trials[name]
-            if trial.is_stopping or not (code := trial.judge(code)):
+            if trial.is_stopping or not (code := trial.find_exit_code(code)):
                 continue
             say(f"The site {name} has failed with the code {code}. Its log, {self._get_log(name)}, ends with:")
             for line in self._get_log(name).read_text(encoding="utf-8", errors="replace").splitlines()[-_SHOWN_LINES:]:

@@ -59,7 +59,7 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
             signals.add(running)
             while (code := running.poll()) is None:
                 time.sleep(TICK_SECONDS)
-            code = running.judge(code)
+            code = running.find_exit_code(code)
             has_joined = running.hosted.has_receipt("joined")
         if code == 0 and not signals.received:
             site.forget_job()

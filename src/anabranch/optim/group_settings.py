@@ -76,7 +76,7 @@ def iter_differences(optimizers: Sequence[Optimizer], numbers: Sequence[float]) 
         slots = [known.get(checksum) for checksum in islice(rest, _SLOTS)]
         for group in optimizer.param_groups:
             for slot, number in zip(slots, islice(rest, _SLOTS), strict=True):
-                if slot and (own := slot.read(group)) != number and not (math.isnan(own) or math.isnan(number)):
+                if slot and (local := slot.read(group)) != number and not (math.isnan(local) or math.isnan(number)):
                     yield group, slot, number
 
 

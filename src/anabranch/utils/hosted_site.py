@@ -1,4 +1,4 @@
-"""What `anabranch host` and `join` hand to the processes of their command, and what those leave for them."""
+"""The site that `anabranch host` and `join` hand to the processes of their command, and the notes of those."""
 
 import json
 import os

@@ -15,7 +15,7 @@ _MAX_PIECES = 32  # Each count is another shape, for which `torch.compile` may c
 
 @total_ordering
 class Parts(Enum):
-    """What a site knows about the parts of a microbatch. The highest value of any site holds for the job."""
+    """A site's finding on the parts of a microbatch. The highest value of any site holds for the job."""
 
     UNKNOWN = 0
     WANTED = 1  # The site cuts microbatches, but has no room to compare one with its parts.

@@ -204,10 +204,10 @@ def _take_runs(
     wholes: WholeBatch, units: list[list[tuple[int, int]]], share: BatchShare, turn: int
 ) -> tuple[list[_Run], bool]:
     """Return the site's examples among the `units`, by their lists, and whether they only repeat another site's."""
-    own = share.locate_with_least(len(units))
+    span = share.locate_with_least(len(units))
     if turn % 2:  # A site whose own data keep their order would never see the other positions.
-        own = range(len(units) - own.stop, len(units) - own.start)
-    places = groupby((place for index in own for place in units[index]), key=lambda place: place[0])
+        span = range(len(units) - span.stop, len(units) - span.start)
+    places = groupby((place for index in span for place in units[index]), key=lambda place: place[0])
     runs = [_Run(number, wholes[number], [position for _, position in group]) for number, group in places]
     return runs, share.place[0] * share.least >= len(units)
 

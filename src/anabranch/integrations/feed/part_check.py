@@ -46,7 +46,7 @@ class Trainee(Protocol):
 
 
 class Finding(NamedTuple):
-    """How the `parts` of a microbatch add up. If they do not, `text` has the sentences that say so."""
+    """The way in which a microbatch's `parts` add up. If they do not, `text` has the sentences that say so."""
 
     parts: Parts
     text: str = ""

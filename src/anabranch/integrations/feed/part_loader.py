@@ -96,8 +96,8 @@ class PartLoader:
 
     def for_whole_batches(self) -> "PartLoader":
         """Return a loader of all microbatches of the same batches, for this process alone."""
-        whole = BatchShare(self._share.batch, self._share.microbatch, unit=self._share.unit)
-        return PartLoader(self.order, whole, SiteProcesses(), self._seed, self.capacity.first)
+        full_share = BatchShare(self._share.batch, self._share.microbatch, unit=self._share.unit)
+        return PartLoader(self.order, full_share, SiteProcesses(), self._seed, self.capacity.first)
 
     def close(self) -> None:
         """End the loader's workers, and leave the user's samplers as they were."""

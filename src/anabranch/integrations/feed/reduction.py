@@ -1,4 +1,4 @@
-"""What a loss was divided by, as autograd's graph shows it.
+"""The denominator of a loss, as autograd's graph shows it.
 
 Only the top of the graph is read: any plain numbers that scale the loss, and below those one node that is the whole
 loss. A sum of several losses shows nothing, and neither does a compiled one.

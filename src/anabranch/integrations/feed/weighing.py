@@ -33,7 +33,7 @@ class Count(NamedTuple):
 
 
 class _Piece(NamedTuple):
-    """What the processes tell each other of their present microbatches. `terms` is `_UNREAD` if a loss shows none."""
+    """A process's report on its present microbatch. `terms` is `_UNREAD` if a loss shows none."""
 
     origin: float
     fraction: float
@@ -136,9 +136,9 @@ class PartWeights:
         terms = _UNREAD if is_sum else self._find_terms(microbatch, reduction)
         self.has_sum |= is_sum
         self.is_uneven |= reduction.has_class_weights and terms > 0
-        own = _Piece(microbatch.origin, microbatch.fraction, microbatch.is_last, microbatch.examples, terms)
-        ratios = [self._add(piece) if piece.fraction else 0.0 for piece in self._gather(own)]
-        origin = self._origins.get(own.origin) if own.fraction else None
+        local_piece = _Piece(microbatch.origin, microbatch.fraction, microbatch.is_last, microbatch.examples, terms)
+        ratios = [self._add(piece) if piece.fraction else 0.0 for piece in self._gather(local_piece)]
+        origin = self._origins.get(local_piece.origin) if local_piece.fraction else None
         correction = self._close_open(origin)
         if origin is None:
             return

@@ -130,7 +130,7 @@ class Autosave:
         """Write a checkpoint, by default of the present state."""
         self._save(snapshot, may_fail=False)
 
-    def save_and_go_on(self) -> None:
+    def save_and_continue(self) -> None:
         """Write a checkpoint in the middle of training."""
         self._save(None, may_fail=self._is_site)
 
@@ -179,7 +179,7 @@ class Autosave:
         if must_stop:
             self._stop()
         elif is_due:
-            self.save_and_go_on()
+            self.save_and_continue()
 
     def check_stop(self) -> None:
         """Save and stop if any process has received SIGTERM."""

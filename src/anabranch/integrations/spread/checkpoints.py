@@ -97,7 +97,7 @@ class LoopCheckpoints:
             progress.save_on_failure(partial(self._save_interrupted, autosave))
             progress.after_step = partial(self._end_step, autosave)
         events = self._setup.events
-        events.save = autosave.save_and_go_on
+        events.save = autosave.save_and_continue
         events.check_stop = autosave.check_stop
         events.should_stop = lambda: autosave.is_stopping
         if arguments.is_finished and self._setup.site_processes and not progress.has_ended:

@@ -43,7 +43,7 @@ class EarlyStep:
 
     @property
     def may_repeat(self) -> bool:
-        """Whether the loop should get the mean again. One that judges it by other rules would skip it for ever."""
+        """Whether the loop should get the mean again. One that tests it by other rules would skip it for ever."""
         return self.repeats < _MAX_REPEATS
 
     def postpone(self) -> None:

@@ -143,14 +143,14 @@ class LoopStepper:
 
     def _use_settings(self, settings: Sequence[float]) -> None:
         for group, slot, value in iter_differences(self._optimizers, settings):
-            own = slot.read(group)
+            local_value = slot.read(group)
             earlier = group[slot.key]
             slot.write(group, value)
             self._own_settings.append((group, slot.key, earlier, group[slot.key]))
-            if self._is_counted and not (self._has_reported or math.isclose(own, value, rel_tol=1e-6)):
+            if self._is_counted and not (self._has_reported or math.isclose(local_value, value, rel_tol=1e-6)):
                 self._has_reported = True
                 notice(
-                    f"At step {self.task.steps + 1:,}, this site has {slot}={own:.4g}. All sites must take the same "
+                    f"At step {self.task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take the same "
                     f"step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass the "
                     "scheduler to spread."
                 )
@@ -158,9 +158,9 @@ class LoopStepper:
     def restore_settings(self) -> None:
         """Give the optimizers this site's own settings back, unless something has changed them since the round."""
         while self._own_settings:
-            group, key, own, used = self._own_settings.pop()
+            group, key, local_value, used = self._own_settings.pop()
             if group[key] is used:
-                group[key] = own
+                group[key] = local_value
 
     # The state of the optimizers.
 

@@ -48,27 +48,27 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
     A further site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
     """
     hosted = HostedSite.read()
-    given = {name: value for name, value in options.items() if value is not None}
-    if given.get("survive"):
+    passed = {name: value for name, value in options.items() if value is not None}
+    if passed.get("survive"):
         raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
     check_same_coordinator(
-        hosted.token_file, given.get("join", given.get("store")), given.get("token"), given.get("token_file")
+        hosted.token_file, passed.get("join", passed.get("store")), passed.get("token"), passed.get("token_file")
     )
     job_strategy, splits = _find_job_options(hosted, may_resume=may_resume)
     added: dict[str, Any] = {"start_sites": hosted.start_sites}
-    if not given.keys() & {"token", "token_file"}:
+    if not passed.keys() & {"token", "token_file"}:
         added["token_file"] = hosted.token_file
-    if "examples_per_step" not in given:
+    if "examples_per_step" not in passed:
         added["split_batches"] = splits
     if isinstance(strategy, DefaultStr):
         strategy = job_strategy or strategy
     elif hosted.strategy:
         notice(f"The script names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
     if process.job_number > 1:
-        given["agree"] = {**given.get("agree", {}), TRAINING_NUMBER: process.job_number}
+        passed["agree"] = {**passed.get("agree", {}), TRAINING_NUMBER: process.job_number}
     process.is_joining = True
     try:
-        yield strategy, {**options, **added, **given}
+        yield strategy, {**options, **added, **passed}
     finally:
         process.is_joining = False
 

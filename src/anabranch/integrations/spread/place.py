@@ -58,11 +58,15 @@ class DataPlace:
 
     def read(self, step: int) -> tuple[float, int, int]:
         """Return the fields of `LoopPlace` for the round at `step`."""
-        own = self._own if step == self._find_step() else None
-        self._sent = own
+        local_place = self._own if step == self._find_step() else None
+        self._sent = local_place
         # A loop that goes by the index of its batches takes the last step of a pass too soon after an extra one.
-        doubt = SHIFTED if own and self._is_early and self._moved_in == own.turn else SURE
-        return own.turn * _BATCHES + own.position if own else 0, NEW if self._is_new else doubt, self.skipped_updates
+        doubt = SHIFTED if local_place and self._is_early and self._moved_in == local_place.turn else SURE
+        return (
+            local_place.turn * _BATCHES + local_place.position if local_place else 0,
+            NEW if self._is_new else doubt,
+            self.skipped_updates,
+        )
 
     def follow(self, step: int, place: float, *, is_member: bool) -> None:
         """Take the job's `place` from the round at `step`, in which this site `is_member` or that it only applies."""

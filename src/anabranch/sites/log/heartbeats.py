@@ -112,7 +112,7 @@ class SiteStatus:
     ended_pass: list[float] | None = None
     """The number of the last pass that its loop has ended, and the step at that end. `Polling` -> `Polling`."""
     awaits: str | None = None
-    """The field that it needs from another site before it goes on. `Polling` -> `Polling`, `JobClient`."""
+    """The field that it needs from another site before it continues. `Polling` -> `Polling`, `JobClient`."""
     max_share: float | None = None
     """The largest part of a batch that it takes. `Membership` -> `Membership`."""
 

@@ -114,9 +114,9 @@ def _is_finer_faster(batch: int, arrivals: Mapping[str, Arrival], least: int, un
         if is_finer:
             return True
         costs = {site: StepCost(1 / speed, 0.0) for site, speed in speeds.items()}
-    whole, finer = (_predict_longest(costs, _divide(batch, speeds, least, x)) for x in (unit, 1))
+    coarse, finer = (_predict_longest(costs, _divide(batch, speeds, least, x)) for x in (unit, 1))
     fewest = min(arrival.timed_steps or math.inf for arrival in arrivals.values())
-    return whole > (LEAST_GAIN if is_finer else _WHOLE_COST + _JITTER / fewest) * finer
+    return coarse > (LEAST_GAIN if is_finer else _WHOLE_COST + _JITTER / fewest) * finer
 
 
 def _estimate_speeds(arrivals: Mapping[str, Arrival], timed: Collection[str]) -> dict[str, float]:

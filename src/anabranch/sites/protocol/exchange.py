@@ -127,8 +127,8 @@ class Exchanger:
         now = self._client.system.now()
         self._seconds = (now - ballot.began, now - ballot.ended) if is_typical else (0.0, 0.0)
         self._weights = [*self._weights[-1:], job.last.weights[self._site]]
-        own = job.last.arrivals[self._site]
-        self._counts = (own.items, own.terms)
+        local_arrival = job.last.arrivals[self._site]
+        self._counts = (local_arrival.items, local_arrival.terms)
         self._next_attempt = "" if job.attempt == job.group else job.attempt
 
     def _assume_weight(self, job: Job, arrival: Arrival) -> float:

@@ -195,10 +195,10 @@ class Polling:
 
     def _holds_up(self, other: SiteStatus) -> bool:
         """Return whether the site with the status `other` waits for a field that this one has yet to publish."""
-        own = self._client.status
+        local_status = self._client.status
         if other.awaits == _RECIPE:
-            return not own.recipe
-        return other.awaits == _ENDED_PASS and _get_ended_pass(own)[0] < _get_ended_pass(other)[0]
+            return not local_status.recipe
+        return other.awaits == _ENDED_PASS and _get_ended_pass(local_status)[0] < _get_ended_pass(other)[0]
 
     def _follow(self) -> Iterator[tuple[Job, float]]:
         """Yield the job at short intervals, with the seconds since any member took a step."""

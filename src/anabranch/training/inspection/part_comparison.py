@@ -21,7 +21,7 @@ from anabranch.utils.shares import Parts
 
 
 class PartFinding(NamedTuple):
-    """How the `parts` of a minibatch add up, and the `warning` that is due if one is cut all the same."""
+    """The way in which a minibatch's `parts` add up, and the `warning` that is due if one is cut all the same."""
 
     parts: Parts = Parts.UNKNOWN
     warning: str = ""

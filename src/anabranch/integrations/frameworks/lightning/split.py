@@ -52,8 +52,8 @@ class LightningSplit:
         trainer = self._trainer
         self._attachment = attachment
         self._feed = feed
-        own = FirstSite(processes=trainer.world_size)
-        self._loader = feed.open(self._source, self._own, self._find_limit(), own, job.stored_first)
+        this_site = FirstSite(processes=trainer.world_size)
+        self._loader = feed.open(self._source, self._own, self._find_limit(), this_site, job.stored_first)
         attachment.undo.callback(lambda: self._loader.close())
         self._losses = LightningLosses(attachment, trainer, feed.weights)
         feed.check_parts(self._losses)

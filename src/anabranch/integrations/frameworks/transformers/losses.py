@@ -33,7 +33,7 @@ _ROUNDING = 1e-6
 
 
 class Counting(Enum):
-    """What a loss does with the Trainer's count of the step's labels."""
+    """The use that a loss makes of the Trainer's count of the step's labels."""
 
     DIVIDES = auto()
     IGNORES = auto()

@@ -66,14 +66,16 @@ class TrainerSplit:
         self._job = job
         self._feed = feed
         args = self._trainer.args
-        own = FirstSite(self._trainer.accelerator.gradient_accumulation_steps, args.world_size, max(1, args.n_gpu))
-        self._loader = feed.open(self._source, self._own, own=own, stored=job.stored_first)
+        this_site = FirstSite(
+            self._trainer.accelerator.gradient_accumulation_steps, args.world_size, max(1, args.n_gpu)
+        )
+        self._loader = feed.open(self._source, self._own, own=this_site, stored=job.stored_first)
         self._whole_loader = self._loader.for_whole_batches()
         attachment.undo.callback(self._loader.close)
         attachment.undo.callback(self._whole_loader.close)
         first = feed.first
         assert first is not None
-        self._is_like_first = own[1:] == first[1:]
+        self._is_like_first = this_site[1:] == first[1:]
         set_loss_divisor(attachment, self._trainer, first.divisor)
         self._losses = TrainerLosses(attachment, self._trainer, feed.processes, first)
         if self._own.group > 1:

@@ -150,9 +150,9 @@ def check_same_coordinator(launched_file: str, address: object, token: object, t
     """Raise a `UsageError` if a command's own `address` or token is not for the job of the token in `launched_file`."""
     is_other = address is not None and not is_relay_address(address)
     if token is not None or token_file is not None:
-        own = read_token(token=None if token is None else str(token), token_file=str(token_file))
+        named = read_token(token=None if token is None else str(token), token_file=str(token_file))
         launched = read_token(token_file=launched_file)
-        is_other |= not (own and launched and own.fingerprint == launched.fingerprint)
+        is_other |= not (named and launched and named.fingerprint == launched.fingerprint)
     if is_other:
         raise UsageError(
             "The command names a coordinator or a token of its own, so it would join another job. Remove that, or run "
