@@ -240,7 +240,7 @@ def test_waiting_site_saves_and_a_finished_one_needs_no_coordinator(coordinator,
     first, second = finish(first, start_site(coordinator, "b", out=tmp_path))
     coordinator.stop()
     [again] = finish(start_site(coordinator, "b", out=tmp_path))
-    assert (len(second.notes), again.notes) == (4, [])
+    assert (len(second.notes), again.notes) == (10, [])  # It has saved step 10 after its error.
     assert torch.equal(flatten(first.model), flatten(again.model))
 
 

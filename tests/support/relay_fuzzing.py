@@ -14,6 +14,7 @@ from contextlib import suppress
 from anabranch.errors import UsageError
 from anabranch.sites.log.events import PROTOCOL
 from anabranch.sites.log.job import Job, parse_job
+from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.monitor import JobMonitor
 from anabranch.sites.transport.base import BaseConnections
 from anabranch.sites.transport.relay import pages
@@ -37,13 +38,14 @@ class Wires(BaseConnections):
 def draw_message(rng, job, site):
     link = {"round_trip": 0.1, "connections": 0}
     claimed = job if job.members and rng.random() < 0.7 else Job(settings_hash="h", definition="h", members=[site])
+    arrival = Arrival(4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0, 7, 1.5, 1, 1, 2, 9, 0)
     events = [
         *[
             {
                 "kind": "arrive",
                 "attempt": job.attempt,
                 "site": site,
-                "arrival": [4, 0, 1, rng.random(), 1.0, 0.5, 8, 0.1, 0, 0.3, 0.1, 0.05, 2.0, 0, 7, 1.5, 1, 1, 2, 9, 0],
+                "arrival": list(arrival),
                 "choice": rng.choice([None, "{", '{"every": 2}']),
             }
         ]

@@ -125,7 +125,7 @@ def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path)
     strategy = "diloco --every 2 --outer-learning-rate 0.9 --outer-momentum"
     waiting = start(fit, f"{strategy} 0.25", site="first", **site)
     wait_until(
-        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 4", "?", "?").partition(b"claim")[2]
+        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 5", "?", "?").partition(b"claim")[2]
     )
     with pytest.raises(UsageError, match=r"outer_momentum is 0\.5 here, but 0\.25 in the job"):
         fit(f"{strategy} 0.5", site="stubborn", **site)

@@ -20,6 +20,7 @@ from anabranch.utils.command_options import (
     check_positionals,
     list_typed_flags,
 )
+from anabranch.utils.command_options import ArgumentError as ArgumentError  # Pickles look for it here.
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.type_hints import split_type
 

@@ -150,9 +150,9 @@ class LoopStepper:
             if self._is_counted and not (self._has_reported or math.isclose(local_value, value, rel_tol=1e-6)):
                 self._has_reported = True
                 notice(
-                    f"At step {self.task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take the same "
-                    f"step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass the "
-                    "scheduler to spread."
+                    f"At step {self.task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take the "
+                    f"same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass "
+                    "the scheduler to spread."
                 )
 
     def restore_settings(self) -> None:
