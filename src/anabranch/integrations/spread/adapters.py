@@ -24,6 +24,7 @@ from anabranch.types import Batch
 from anabranch.utils.torch_compat import is_dtensor
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches
+_NESTED_CALLS = 32
 
 
 def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
@@ -42,7 +43,7 @@ def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
         except BaseException as error:
             errors.append(error)
 
-    body = greenlet(keep_error)
+    body = greenlet(lambda: _call_nested(keep_error, _NESTED_CALLS))
 
     def resume() -> None:
         body.switch()
@@ -50,6 +51,18 @@ def make_resumable(run: Callable[[], None]) -> Callable[[], None]:
             raise errors.pop()
 
     return resume
+
+
+def _call_nested(function: Callable[[], None], calls: int) -> None:
+    """Call `function` below that many `calls` through C, each of which adds at least two frames to the native stack.
+
+    For each of its errors, such as a lack of memory, torch walks up 64 native frames. Those above a greenlet's first
+    belong to calls that have long returned, and reading them can crash the process.
+    """
+    if calls:
+        list(map(_call_nested, [function], [calls - 1]))
+    else:
+        function()
 
 
 def _wait_for_loop() -> None:
