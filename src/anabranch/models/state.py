@@ -292,13 +292,17 @@ class StructureSnapshot:
 
 
 @contextmanager
-def preserving(module: nn.Module) -> Iterator[None]:
-    """Restore the parameters, buffers and attributes of `module` when the context exits."""
+def preserving(module: nn.Module, *, on_host: bool = False) -> Iterator[None]:
+    """Restore the parameters, buffers and attributes of `module` when the context exits.
+
+    Copies that are kept `on_host` take longer, but leave a GPU's memory to a backward pass.
+    """
     structure = StructureSnapshot(module)
     dense = [x for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
     frozen = [x for x in dense if isinstance(x, nn.Parameter) and not (x.requires_grad or x.is_cpu)]
     constant = {id(x) for x in frozen} if sum(x.nbytes for x in frozen) > _MAX_FROZEN_BYTES else set()
-    tensors = [(x, x.data, _copy_to_host(x)) for x in dense if id(x) not in constant]
+    copy_tensor = _copy_to_host if on_host else copy_values
+    tensors = [(x, x.data, copy_tensor(x)) for x in dense if id(x) not in constant]
     try:
         yield
     finally:
@@ -310,7 +314,6 @@ def preserving(module: nn.Module) -> Iterator[None]:
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:
-    """Return a copy of a module's `tensor` that takes none of a GPU's memory, which a trial pass needs."""
     is_on_gpu = type(tensor) in (Tensor, nn.Parameter) and not (tensor.is_cpu or tensor.is_meta)
     return tensor.detach().cpu() if is_on_gpu else copy_values(tensor)
 

@@ -25,12 +25,13 @@ _CONTAINERS = (list, dict, set, deque)
 
 
 @contextmanager
-def leaving_no_trace(module: nn.Module, *owners: object) -> Iterator[None]:
+def leaving_no_trace(module: nn.Module, *owners: object, on_host: bool = False) -> Iterator[None]:
     """Restore the tensors, modes and attributes of `module`, and the random state, when the block exits.
 
     That includes the contents of its lists, tensors and simple objects, and the attributes of the `owners`.
+    `on_host` is that of `preserving`.
     """
-    with preserving(module), fixed_noise(module), ExitStack() as undo:
+    with preserving(module, on_host=on_host), fixed_noise(module), ExitStack() as undo:
         seen = set[int]()
         for part in module.modules():
             for name in vars(part).keys() - _OF_EVERY_MODULE:
@@ -43,7 +44,7 @@ def leaving_no_trace(module: nn.Module, *owners: object) -> Iterator[None]:
 @contextmanager
 def training_on_trial(module: nn.Module, *owners: object) -> Iterator[None]:
     """Like `leaving_no_trace`, for backward passes. They begin without gradients, dropout or batch statistics."""
-    with leaving_no_trace(module, *owners), ExitStack() as stack, torch.enable_grad():
+    with leaving_no_trace(module, *owners, on_host=True), ExitStack() as stack, torch.enable_grad():
         if is_compiler_loaded():  # Each other mode and shape would be compiled.
             stack.enter_context(torch.compiler.set_stance("force_eager"))
         for parameter in module.parameters():
