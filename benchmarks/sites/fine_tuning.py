@@ -17,6 +17,7 @@ import gzip
 import json
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -49,6 +50,7 @@ TEXT_BATCH, LENGTH, TEST_WINDOWS = 16, 32, 128
 IMAGE_BATCH, PIXELS, TEST_IMAGES = 64, 56, 1000
 _TUNING_SEED = 100
 _WINDOW = 8
+_AS_COMMAND = "--as-command"
 
 
 class Run(NamedTuple):
@@ -104,7 +106,7 @@ def load_images(run: Run) -> list[Any]:
     return [TensorDataset(resize(x[:, 1:].view(-1, 3, 32, 32) / 58 - 2), x[:, 0].long()) for x in parts]
 
 
-def train_lora(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any]) -> dict[str, float]:
+def train_lora(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any] | None) -> dict[str, float]:
     adapter = peft.LoraConfig(r=8, lora_alpha=16, fan_in_fan_out=True, task_type="CAUSAL_LM")
     model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained(run.model), adapter)
     arguments = transformers.TrainingArguments(
@@ -119,13 +121,13 @@ def train_lora(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any
     )
     model.register_forward_hook(clock.note_loss)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[clock])
-    if site:
+    if site is not None:
         trainer.add_callback(SpreadCallback(split_batches=True, **site))
     assert trainer.train().global_step == run.steps
     return {"end": time.monotonic(), "loss": trainer.evaluate(test)["eval_loss"]}
 
 
-def train_vision(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any]) -> dict[str, float]:
+def train_vision(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, Any] | None) -> dict[str, float]:
     model = transformers.AutoModelForImageClassification.from_pretrained(run.model, num_labels=10).train()
     groups = [{"params": model.base_model.parameters()}, {"params": model.classifier.parameters(), "lr": 0.003}]
     optimizer = torch.optim.AdamW(groups, run.rate, fused=True)
@@ -134,7 +136,7 @@ def train_vision(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, A
     loader = DataLoader(
         data, IMAGE_BATCH, sampler=RandomSampler(data, generator=torch.Generator().manual_seed(run.seed))
     )
-    if site:
+    if site is not None:
         replica = anabranch.spread(model, optimizer, steps=run.steps, scheduler=scheduler, split_batches=True, **site)
         loader = replica.prepare(loader)
     for images, labels in loader:
@@ -143,7 +145,7 @@ def train_vision(run: Run, data: Any, test: Any, clock: Clock, site: dict[str, A
         model(images, labels=labels).loss.backward()
         optimizer.step()
         scheduler.step()
-    if site:
+    if site is not None:
         replica.finish()
     end = time.monotonic()
     images, labels = test.tensors
@@ -162,7 +164,7 @@ def train_site(run: Run, number: int, data: list[Any], hosts: Hosts) -> None:
     hosts.invite(str(number))
     transformers.set_seed(run.seed)
     slowness = SLOWNESS[run.sites]
-    site = {"join": hosts.coordinator, "start_sites": len(slowness)} if len(slowness) > 1 else {}
+    site = {"join": hosts.coordinator, "start_sites": len(slowness)} if len(slowness) > 1 else None
     clock = Clock(slowness[number])
     train = train_lora if run.task == "lora" else train_vision
     launched = time.monotonic()
@@ -194,6 +196,24 @@ def measure(run: Run, data: list[Any], link: Link, log: Path) -> dict[str, float
         raise SystemExit(f"The sites of {run} have failed or differ. See {log}.")
     seconds = max(each.pop("end") for each in results) - min(each.pop("start") for each in results)
     return {name: round(value, 4) for name, value in (results[0] | {"seconds": seconds}).items()}
+
+
+def predict(run: Run, link: Link) -> dict[str, float]:
+    """Return the speed-up of two sites that `anabranch check` predicts from one core, and the check's own seconds."""
+    with tempfile.TemporaryDirectory() as folder:
+        options = ["--json", f"--upload={link.mbit}Mbit/s", f"--latency={link.delay_ms}ms"]
+        command = [sys.executable, "-m", "anabranch", "check", *options, "--", sys.executable, __file__]
+        command += [_AS_COMMAND, json.dumps(run)]
+        began = time.monotonic()
+        output = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, check=True).stdout
+    return {"speed-up": json.loads(output)["predictions"][0]["speedup"], "seconds": time.monotonic() - began}
+
+
+def train_as_command(run: Run) -> None:
+    """Train as the command of `predict`."""
+    data = (load_windows if run.task == "lora" else load_images)(run)[0]
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    (train_lora if run.task == "lora" else train_vision)(run, data, None, Clock(1), {})
 
 
 def draw(results: dict[Run, dict[str, float]], folder: Path) -> None:
@@ -244,10 +264,17 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
             f"| {task} at {recipe.rate}, {kind} | {median['loss']:.3f} | {accuracy} | {median['start-up']:.1f} | "
             f"{median['seconds']:.1f} | {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f}) |"
         )
+    if seeds:
+        check = results.get(f"{recipe} checked at {link}", f"{task}, check", partial(predict, recipe, link))
+        rows.append(f"| {task}, two sites by `check` | | | | {check['seconds']:.1f} | {check['speed-up']:.2f} |")
     return rows
 
 
 def main() -> None:
+    torch.set_num_threads(1)
+    if sys.argv[1:2] == [_AS_COMMAND]:
+        train_as_command(Run(*json.loads(sys.argv[2])))
+        return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_rig_option(parser)
     parser.add_argument("--out", type=Path, help="Directory for the results and the logs. Default: a temporary one.")
@@ -262,7 +289,6 @@ def main() -> None:
     options = parser.parse_args()
     options.out = options.out or Path(tempfile.mkdtemp(prefix="fine-tuning-"))
     options.out.mkdir(parents=True, exist_ok=True)
-    torch.set_num_threads(1)
     rows = [row for task in options.tasks for row in measure_task(task, options)]
     link = Link(options.rig, options.mbit, options.delay_ms)
     print(f"\n| {link} | test loss | accuracy | start-up, s | seconds | ends sooner by (range) |")

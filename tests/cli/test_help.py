@@ -49,8 +49,8 @@ def test_short_help_fits_one_screen_with_examples_and_a_way_to_more(command, sho
 
 
 def test_overview_lists_every_command_and_begins_with_those_for_sites():
-    listed = re.findall(r"^  anabranch (\w+)   ", OVERVIEW, re.MULTILINE)
-    assert listed[:3] == ["host", "join", "plan"]
+    listed = re.findall(r"(?:^  |`)anabranch (\w+)(?:   |`)", OVERVIEW, re.MULTILINE)
+    assert listed[:4] == ["host", "join", "check", "plan"]
     assert sorted(listed) == sorted(COMMANDS)
 
 

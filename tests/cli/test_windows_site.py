@@ -69,7 +69,7 @@ def test_windows_hosts_a_script_that_linux_joins_and_kills_its_processes_when_it
 
     (tmp_path / "child.py").write_text("import time; print('ready', flush=True); time.sleep(600)")
     (tmp_path / "parent.py").write_text("import subprocess, sys; subprocess.run([sys.executable, 'child.py'])")
-    host = start(WINDOWS, "host", "--listen", "127.0.0.1:0", "--invite", "0", "--", "python", "parent.py")
+    host = start(WINDOWS, "host", "--listen", "127.0.0.1:0", "--invite", "0", "--no-check", "--", "python", "parent.py")
     assert host.stdout.readline().strip() == b"ready"
     host.kill()
     host.communicate(timeout=scale_timeout(60))  # The pipe ends only once no process holds it.

@@ -13,6 +13,7 @@ from time_limits import scale_timeout
 
 HERE = Path(__file__).parent
 LOOPBACK = ("--listen", "127.0.0.1:0")
+UNCHECKED = ("--no-check", *LOOPBACK)
 PYTHON = sys.executable
 
 

@@ -8,7 +8,7 @@ import sys
 import psutil
 import pytest
 import torch
-from launched import HERE, LOOPBACK, PYTHON, make_starter
+from launched import HERE, PYTHON, UNCHECKED, make_starter
 from site_threads import wait_until
 
 from anabranch.launcher.folder import JobFolder
@@ -40,7 +40,7 @@ def read_state(run):
 def test_script_with_loader_workers_and_two_trainings_gives_its_lone_result_at_two_sites(start):
     options = ("--workers", "1", "--trainings", "2")
     alone = start(*options, program=LOOP, place="alone")
-    run = start("host", "--try-sites", "2", "--strategy", "allreduce", "--", *LOOP, *options)
+    run = start("host", "--no-check", "--try-sites", "2", "--strategy", "allreduce", "--", *LOOP, *options)
     output = run.finish()
     alone.finish()
     first, second, lone = read_results(run, alone)
@@ -54,7 +54,7 @@ def test_script_with_loader_workers_and_two_trainings_gives_its_lone_result_at_t
 
 def test_arguments_of_the_script_win_and_the_ignored_ones_are_named(start):
     options = json.dumps({"strategy": "averaging", "every": 4, "split_batches": False})
-    run = start("host", "--try-sites", "2", "--strategy", "allreduce", "--", *LOOP, "--options", options)
+    run = start("host", "--no-check", "--try-sites", "2", "--strategy", "allreduce", "--", *LOOP, "--options", options)
     assert "the launcher's (allreduce) is ignored" in run.finish()
     assert [(each["strategy"], each["share"]) for each in read_results(run)] == [("Averaging", 1)] * 2
 
@@ -78,7 +78,7 @@ def test_arguments_of_the_script_win_and_the_ignored_ones_are_named(start):
     ],
 )
 def test_program_that_would_train_apart_is_stopped_with_a_remedy(program, message, start):
-    run = start("host", *LOOPBACK, "--", "sh", "-c", '"$0" -c "$1\nprint(\'trained\' * 2)" || exit 2', PYTHON, program)
+    run = start("host", *UNCHECKED, "--", "sh", "-c", '"$0" -c "$1\nprint(\'trained\' * 2)" || exit 2', PYTHON, program)
     output = run.finish(2)
     assert message in output
     assert "trainedtrained" not in output
@@ -86,15 +86,15 @@ def test_program_that_would_train_apart_is_stopped_with_a_remedy(program, messag
 
 
 def test_steps_after_the_job_need_an_option(start):
-    refused = start("host", *LOOPBACK, "--", *LOOP, "--probe")
-    allowed = start("host", *LOOPBACK, "--allow-other-steps", "--", *LOOP, "--probe", place="allowed")
+    refused = start("host", *UNCHECKED, "--", *LOOP, "--probe")
+    allowed = start("host", *UNCHECKED, "--allow-other-steps", "--", *LOOP, "--probe", place="allowed")
     assert "pass --allow-other-steps" in refused.finish(2)
     allowed.finish()
     assert len(read_results(refused, allowed)) == 1
 
 
 def test_ranks_of_torchrun_form_one_site_if_they_average_their_gradients(start):
-    host = start("host", *LOOPBACK, "--start-sites", "2", "--no-split-batches", "--", *LOOP)
+    host = start("host", *UNCHECKED, "--start-sites", "2", "--no-split-batches", "--", *LOOP)
     token = host.read_token()
     assert "Wrap the module in" in start("join", token, "--", *TORCHRUN, LOOP[1], place="friend").finish(1)
     friend = start("join", token, "--", *TORCHRUN, LOOP[1], "--ddp", place="friend")
@@ -105,7 +105,7 @@ def test_ranks_of_torchrun_form_one_site_if_they_average_their_gradients(start):
 def test_coordinator_stays_for_the_other_site_and_the_same_command_brings_the_host_back(start, tmp_path):
     (tmp_path / "slow").touch()
     loop = (*LOOP, "--epochs", "60")
-    command = ("host", *LOOPBACK, "--start-sites", "2", "--", *loop)
+    command = ("host", *UNCHECKED, "--start-sites", "2", "--", *loop)
     host = start(*command)
     friend = start("join", host.read_token(), "--", *loop, place="friend")
     wait_until(lambda: read_state(host) == "begun", 100)
@@ -126,7 +126,7 @@ def test_coordinator_stays_for_the_other_site_and_the_same_command_brings_the_ho
 
 def test_job_at_a_coordinator_elsewhere_outlives_the_host(start, tmp_path):
     (tmp_path / "slow").touch()
-    hub = start("coordinator", "--keys", "keys", *LOOPBACK, place="hub")
+    hub = start("coordinator", "--keys", "keys", *UNCHECKED, place="hub")
     hub.await_text("SHA-256")
     address = re.search(r"Listening on (\S+)\.", hub.output)[1]
     for name in ("east", "west"):
@@ -145,12 +145,12 @@ def test_job_at_a_coordinator_elsewhere_outlives_the_host(start, tmp_path):
 
 def test_further_site_that_fails_at_its_start_ends_the_trial(start):
     script = 'case "$ANABRANCH_HOSTED" in *site2*) echo no memory; exit 5;; esac; sleep 300'
-    output = start("host", "--try-sites", "2", "--", "sh", "-c", script).finish(5)
+    output = start("host", "--no-check", "--try-sites", "2", "--", "sh", "-c", script).finish(5)
     assert re.search(r"The site site2 has failed with the code 5\..*\n  no memory", output)
 
 
 def test_train_stops_on_ctrl_c_and_the_same_command_resumes_it_in_folders_of_their_own(start):
-    command = ("host", "--try-sites", "2", "--", *TRAIN, "--max-steps", "400")
+    command = ("host", "--no-check", "--try-sites", "2", "--", *TRAIN, "--max-steps", "400")
     run = start(*command)
     wait_until(lambda: (run.folder / ".anabranch/job-1/job.json").exists() and read_state(run) == "begun", 100)
     run.process.send_signal(signal.SIGINT)
@@ -162,7 +162,7 @@ def test_train_stops_on_ctrl_c_and_the_same_command_resumes_it_in_folders_of_the
 
 
 def test_typed_token_joins_a_hosted_train_with_only_data_and_is_stored_nowhere_else(start):
-    host = start("host", *LOOPBACK, "--start-sites", "2", "--", *TRAIN, "--max-steps", "20", "--out", "first")
+    host = start("host", *UNCHECKED, "--start-sites", "2", "--", *TRAIN, "--max-steps", "20", "--out", "first")
     token = host.read_token()
     friend = start("join", token, "../book.txt", place="friend")
     friend.finish()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launched import HERE, LOOPBACK, PYTHON, make_starter
+from launched import HERE, PYTHON, UNCHECKED, make_starter
 from safetensors.torch import load_file
 from site_threads import wait_until
 from time_limits import scale_timeout
@@ -132,7 +132,7 @@ def test_trl_job_takes_late_returning_and_larger_sites_and_resumes_after_all_wer
     def start_friend(*command):
         return start("join", token, "--", *command, place="friend", environment=environment)
 
-    host = start_host(*LOOPBACK)
+    host = start_host(*UNCHECKED)
     token = host.read_token()
     host.await_text("starts at round 0")
     friend = start_friend("trl", *arguments)
@@ -167,9 +167,9 @@ def test_trainer_saves_on_sigterm_and_ignores_the_checkpoints_of_an_earlier_job(
     (tmp_path / "sitecustomize.py").write_text(PACING.format(seconds=0.3))
     environment = {"PYTHONPATH": os.pathsep.join([str(tmp_path), os.environ["PYTHONPATH"]])}
     words = ["trl", *SFT.replace("IN/", f"{inputs}/").split(), "--save_steps", "1000", "--logging_steps", "1"]
-    start("host", *LOOPBACK, "--", *words).finish()
+    start("host", *UNCHECKED, "--", *words).finish()
     (tmp_path / "slow").touch()
-    run = start("host", *LOOPBACK, "--", *words, environment=environment)
+    run = start("host", *UNCHECKED, "--", *words, environment=environment)
     run.await_text("'loss'", 3)
     run.process.terminate()
     output = run.finish(143)
@@ -182,7 +182,7 @@ def test_lightning_resumes_from_the_folder_of_its_last_start(start, tmp_path):
     (tmp_path / "slow").touch()
     command = ("--", PYTHON, *LIGHTNING.split(), "--trainer.max_epochs", "30")
     environment = {"PACKAGE": "pytorch_lightning"}
-    run = start("host", *LOOPBACK, "--strategy", "allreduce", *command, environment=environment)
+    run = start("host", *UNCHECKED, "--strategy", "allreduce", *command, environment=environment)
     wait_until(lambda: any(run.folder.glob("lightning_logs/version_0/checkpoints/epoch=[1-9]*.ckpt")), 100)
     run.process.terminate()
     run.process.wait(scale_timeout(60))
@@ -195,7 +195,7 @@ def test_lightning_resumes_from_the_folder_of_its_last_start(start, tmp_path):
 def test_lightnings_tuner_is_refused(start):
     finder = ("--trainer.callbacks", "LearningRateFinder")
     assert "Lightning's Tuner trains several times" in start(
-        "host", *LOOPBACK, "--", PYTHON, *LIGHTNING.split(), *finder
+        "host", *UNCHECKED, "--", PYTHON, *LIGHTNING.split(), *finder
     ).finish(2)
 
 
@@ -203,7 +203,7 @@ def test_recipe_for_accelerate_in_the_manual_saves_its_lone_weights_at_both_site
     page = (HERE.parents[1] / "docs/reference/launcher.md").read_text(encoding="utf-8")
     (tmp_path / "accelerated.py").write_text(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1])
     script = (PYTHON, "../accelerated.py")
-    host = start("host", *LOOPBACK, "--start-sites", "2", "--strategy", "allreduce", "--", *script)
+    host = start("host", *UNCHECKED, "--start-sites", "2", "--strategy", "allreduce", "--", *script)
     runs = [host, start("join", host.read_token(), "--", *script, place="friend"), start(program=script, place="alone")]
     for run in runs:
         run.finish()

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import psutil
 import pytest
-from launched import LOOPBACK, PYTHON, is_running, make_starter
+from launched import PYTHON, UNCHECKED, is_running, make_starter
 from site_threads import wait_until
 
 from anabranch.cli.main import main
@@ -139,7 +139,7 @@ def test_command_gets_its_arguments_and_environment_and_the_launcher_loads_no_to
     words = ["--lr", "1", "-h", "--help=x", "--", "two words", "$HOME"]
     paths = os.pathsep.join([str(tmp_path), os.environ["PYTHONPATH"]])
     run = start(
-        *("host", *LOOPBACK, "--", PYTHON, "-c", script, *words),
+        *("host", *UNCHECKED, "--", PYTHON, "-c", script, *words),
         program=(PYTHON, "-c", launcher),
         environment={"PYTHONPATH": paths, "MPLBACKEND": "module://own"},
     )
@@ -151,7 +151,7 @@ def test_command_gets_its_arguments_and_environment_and_the_launcher_loads_no_to
 @pytest.mark.processes
 @pytest.mark.parametrize(("flags", "cause"), [([], "has started no Trainer"), (["-I"], "Do not use python -I")])
 def test_command_that_ends_without_joining_is_an_error(flags, cause, start):
-    output = start("host", *LOOPBACK, "--", PYTHON, *flags, "-c", "pass").finish(3)
+    output = start("host", *UNCHECKED, "--", PYTHON, *flags, "-c", "pass").finish(3)
     assert "has ended without joining the job" in output
     assert cause in output
 
@@ -162,7 +162,7 @@ def test_interpreter_without_anabranch_gets_its_pip_command(start, tmp_path):
     (tmp_path / "torch.py").touch()
     python = tmp_path / "bare/bin/python"
     run = start(
-        "host", *LOOPBACK, "--", "sh", "-c", f"PYTHONPATH=${{PYTHONPATH%%:*}}:.. {python} -c 'import torch'; true"
+        "host", *UNCHECKED, "--", "sh", "-c", f"PYTHONPATH=${{PYTHONPATH%%:*}}:.. {python} -c 'import torch'; true"
     )
     assert f"{python} -m pip install anabranch==" in run.finish(2)
 
@@ -170,7 +170,7 @@ def test_interpreter_without_anabranch_gets_its_pip_command(start, tmp_path):
 @pytest.mark.processes
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 7), (signal.SIGTERM, 8), (9, -9)])
 def test_signal_reaches_the_whole_tree_and_no_process_is_left(number, code, start):
-    run = start("host", *LOOPBACK, "--", PYTHON, "-c", TREE)
+    run = start("host", *UNCHECKED, "--", PYTHON, "-c", TREE)
     run.await_text("ready\n", 3)
     descendants = psutil.Process(run.process.pid).children(recursive=True)
     run.process.send_signal(number)
@@ -180,7 +180,7 @@ def test_signal_reaches_the_whole_tree_and_no_process_is_left(number, code, star
 
 @pytest.mark.processes
 def test_same_command_prints_the_same_tokens_and_other_commands_find_the_job(start, monkeypatch, capsys):
-    command = ("host", "--invite", "2", *LOOPBACK, "--", *WAITING)
+    command = ("host", "--invite", "2", *UNCHECKED, "--", *WAITING)
     first = start(*command)
     first.await_text("waiting\n")
     assert "already running in this folder" in start(*command).finish(2)
@@ -205,7 +205,7 @@ def test_same_command_prints_the_same_tokens_and_other_commands_find_the_job(sta
 
 @pytest.mark.processes
 def test_join_keeps_a_typed_token_private_and_refuses_that_of_another_job(start):
-    host = start("host", *LOOPBACK, "--", *WAITING)
+    host = start("host", *UNCHECKED, "--", *WAITING)
     token = host.read_token()
     secret = Token.parse(token, "").secret
     friend = start("join", token, "--", *WAITING, place="friend")
@@ -215,7 +215,7 @@ def test_join_keeps_a_typed_token_private_and_refuses_that_of_another_job(start)
     (saved,) = [path for path in friend.folder.rglob("*") if path.is_file() and secret in path.read_text()]
     assert saved.stat().st_mode & 0o777 == 0o600
     assert (friend.folder / ".anabranch/.gitignore").read_text().endswith("\n*\n")
-    other = start("host", *LOOPBACK, "--", *WAITING, place="other")
+    other = start("host", *UNCHECKED, "--", *WAITING, place="other")
     address = Token.parse(other.read_token(), "").address
     refusal = start("join", token, "--join", address, "--", *WAITING, place="third").finish(2)
     assert "does not fit this token" in refusal

@@ -11,7 +11,7 @@ DASHES = "--"
 
 def has_command(name: str, arguments: Sequence[str]) -> bool:
     """Return whether `anabranch NAME` with these `arguments` launches a command."""
-    return name == "host" or (name == "join" and DASHES in arguments)
+    return name in ("host", "check") or (name == "join" and DASHES in arguments)
 
 
 def split_command(arguments: Sequence[str]) -> tuple[list[str], list[str]]:

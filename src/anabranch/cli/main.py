@@ -116,7 +116,7 @@ def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> Anab
 
 def _interrupt_message(command: str) -> str:
     """Return the message to print when Ctrl-C aborts `command`, saying what was saved and how to resume."""
-    if command in ("runs", "host"):
+    if command in ("runs", "host", "check"):
         return "Stopped."
     if command in STATELESS_COMMANDS:
         return ABORTED_WITHOUT_OUTPUT

@@ -1,12 +1,14 @@
 """The arguments that `join` and the launcher add to those of `anabranch train`."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.sites import check_same_coordinator, read_token
-from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options, parse
+from anabranch.training.run_directory import RunDirectory, split_run_step
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
@@ -53,12 +55,33 @@ def list_hosted_arguments(hosted: HostedSite, arguments: Sequence[str], options:
     return [*added, f"--out={out}"]
 
 
+def prepare_check(
+    hosted: HostedSite, arguments: Sequence[str], options: TrainArguments
+) -> tuple[list[str], TrainArguments]:
+    """Return the `arguments` and `options` of a new run that trains as a first site would, but meets no other."""
+    passed = list_flags(arguments) | list_named_options(arguments, options)
+    stored = [] if options.resume is None else [f"--config={RunDirectory(split_run_step(options.resume)[0]).config}"]
+    completed = [*stored, *arguments, *_list_machine_arguments(passed), f"--out={hosted.move_output('run')}"]
+    options = parse(completed, "anabranch train", "", TrainArguments)
+    if options.parallel.workers > 1:
+        raise UsageError(f"A site is one worker, but the command has {options.parallel.workers}. Remove --workers.")
+    process.own_strategy = options.parallel.strategy if "strategy" in passed else ""
+    of_sites = ("join", "site", "token_file", "min_replicas", "start_sites", "deadline", "order_site")
+    parallel = replace(options.parallel, **dict.fromkeys(of_sites))  # type: ignore[arg-type]
+    run = replace(options.run, backup=None, track=None)
+    unresumed = replace(options, resume=None, auto_resume=False, overwrite=True, wait_for_job=False)
+    return completed, replace(unresumed, parallel=parallel, run=run)
+
+
 def _list_site_arguments(token_file: str, address: str | None, passed: set[str]) -> list[str]:
     added = [f"--token-file={token_file}"]
     if "join" not in passed:
         added.append(f"--join={address}")
-    if "device" not in passed:
-        added.append("--device=auto")
+    return [*added, *_list_machine_arguments(passed)]
+
+
+def _list_machine_arguments(passed: set[str]) -> list[str]:
+    added = [] if "device" in passed else ["--device=auto"]
     processes = count_mpi_ranks() or count_torchrun_ranks() or 1
     if "split" not in passed:  # A site may return with another number of processes.
         added.append(f"--model-parallel={processes}")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.api.report.output import are_reports_enabled
-from anabranch.cli.site_arguments import list_hosted_arguments
+from anabranch.cli.site_arguments import list_hosted_arguments, prepare_check
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
@@ -35,6 +35,7 @@ from anabranch.training.world import resolve_backend
 from anabranch.utils.hosted_site import HostedSite, note_checkpoint, process
 from anabranch.utils.launch_info import (
     get_launcher_rank,
+    is_checked,
     is_hosted,
     is_restarted,
     reject_torchrun,
@@ -54,6 +55,9 @@ and that over --preset. Afterwards, run `anabranch evaluate RUN` or `anabranch p
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+    if is_checked():
+        process.open_sites += 1
+        return _train(*prepare_check(HostedSite.read(), arguments, options))
     if is_hosted():
         arguments = [*arguments, *list_hosted_arguments(HostedSite.read(), arguments, options)]
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
@@ -99,7 +103,7 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
     if config.parallel.world == "mpi":
         reject_torchrun(shlex.join(["anabranch", "train", *arguments]))
     is_backend_set, config = config.parallel.world != "auto", resolve_backend(config)
-    is_new_site = resumed is None and config.parallel.join is not None
+    is_new_site = resumed is None and (config.parallel.join is not None or is_checked())
     if is_new_site and "dtype" not in list_named_options(arguments, options) and uses_cuda(config.training.device):
         config = config.with_options(dtype="auto")
     if options.wait_for_job and config.parallel.join is None:

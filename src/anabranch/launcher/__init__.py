@@ -1,6 +1,7 @@
 """`host` and `join`, which run the command of any training tool as a site.
 
     host.py, join.py   the two commands, once their options are parsed
+    check.py           the trial run of a command, whose other half is `integrations/checking`
     folder.py          the hidden folder with the jobs, keys and logs
     coordinator.py     the coordinator of `host`, and its addresses
     command.py         one running command and its tree of processes

@@ -91,14 +91,15 @@ def check_strategy(text: str) -> None:
         raise UsageError(result.stdout.strip())
 
 
-def kill_tree(pid: int, hosted: str, receipts: str) -> None:
-    """Kill the processes of the command that began as `pid` with that `hosted` text, and delete its `receipts`."""
+def kill_tree(pid: int, hosted: str, receipts: str = "") -> None:
+    """Kill the processes of the command that began as `pid` with that `hosted` text, and delete any `receipts`."""
     deadline = time.monotonic() + _LEFT_SECONDS
     while (pids := find_tree(pid, HOSTED, hosted)) and time.monotonic() < deadline:
         for each in pids:
             signal_process(each, SIGKILL)
         time.sleep(0.01)
-    delete_tree(Path(receipts), ignore_errors=True)
+    if receipts:
+        delete_tree(Path(receipts), ignore_errors=True)
 
 
 class Command:
@@ -159,7 +160,7 @@ class Command:
         reaper.stdin.flush()
         self._undo.enter_context(reaper)
         self._undo.callback(reaper.kill)
-        return lambda: kill_tree(self.pid, *arguments)
+        return lambda: kill_tree(self.pid, self.hosted.text)
 
     def send_signal(self, number: int) -> None:
         """Pass the signal `number` on to all processes of the command."""
@@ -168,6 +169,11 @@ class Command:
             self._kill()
         else:
             signal_tree(self.pid, number)
+
+    def stop(self) -> None:
+        """Kill all processes of the command, but keep its receipts."""
+        self._kill()
+        self._process.wait()
 
     def poll(self) -> int | None:
         """Return the command's exit code as a shell would, or None while any of its processes runs."""

@@ -1,8 +1,9 @@
 """The changes to a launched process: its optimizers cannot train apart from the job, and its trainers join it."""
 
+import os
 import sys
 import warnings
-from functools import cache
+from functools import cache, wraps
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
@@ -27,6 +28,8 @@ def patch_module(module: ModuleType) -> None:
     hosted = HostedSite.read()
     _route_messages()
     if module.__name__ == "torch":
+        if hosted.check:
+            _note_new_folders()
         if not hosted.allows_other_steps:
             from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -40,6 +43,19 @@ def patch_module(module: ModuleType) -> None:
         trainers.patch_training_arguments(module, hosted)
     else:
         trainers.patch_lightning(module, hosted, refuse)
+
+
+def _note_new_folders() -> None:
+    """Keep track of the folders that the process creates, so that a check can take back a tool's early output."""
+    make = os.mkdir
+
+    @wraps(make)
+    def make_and_note(path: Any, *args: Any, **keywords: Any) -> None:
+        make(path, *args, **keywords)
+        if keywords.get("dir_fd") is None:
+            process.made_folders.add(Path(os.fsdecode(path)).resolve())
+
+    os.mkdir = make_and_note
 
 
 def refuse(message: str, lines: str = "") -> NoReturn:

@@ -5,7 +5,6 @@ import itertools
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.launcher.check import CheckFailed, describe_result, run_check
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy, format_command
 from anabranch.launcher.coordinator import (
     LOOPBACK,
@@ -24,17 +24,16 @@ from anabranch.launcher.coordinator import (
 )
 from anabranch.launcher.folder import HOST, JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
-from anabranch.launcher.lines import say
+from anabranch.launcher.lines import say, show_last_lines
 from anabranch.sites import check_address, parse_relay_address
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
-from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.output import print_line
 from anabranch.utils.platforms import IS_WINDOWS
 
 _MAX_SITES = 256
 _LEAVING_SECONDS = 10.0  # without traffic, after which the sites of a finished job need no coordinator
-_SHOWN_LINES = 10
 
 
 @dataclass(frozen=True)
@@ -58,6 +57,8 @@ class HostOptions(SiteOptions):
     """Strategy with any options, such as allreduce for exact steps on every link. Default: auto."""
     split_batches: bool | None = None
     """Let the sites divide each batch, so that the same steps end sooner. Otherwise each adds its own. Default: on."""
+    check: bool | None = None
+    """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
     resume: bool = False
     """Resume the unfinished job of this folder, although the command has changed."""
 
@@ -72,7 +73,26 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
     with ExitStack() as undo:
         lock = undo.enter_context(ExitStack())
         lock.enter_context(folder.get_site().locked())
-        return _Host(options, folder, _add_options(record, options), undo).run(lock)
+        record = _add_options(record, options)
+        is_due = record.state == "new" and record.split_batches and options.check is not False
+        if is_due and (code := _check_new_job(options, command)):
+            return code
+        return _Host(options, folder, record, undo).run(lock)
+
+
+def _check_new_job(options: HostOptions, command: Sequence[str]) -> int:
+    """Check `command`, and return 0 if its job may begin, or else the launcher's exit code."""
+    say("Checking that several machines would give this job's result. --no-check skips that.")
+    try:
+        report = run_check(command, times_steps=False, allows_other_steps=options.allow_other_steps)
+    except CheckFailed as failure:
+        if not failure.is_stopped:
+            say("The job has not begun. If the command fails only in the check, pass --no-check.")
+        return failure.code
+    say(" ".join(describe_result(report)))
+    if report.verdict == "different":
+        say("The job has not begun. To train all the same, pass --no-check.")
+    return int(report.verdict == "different")
 
 
 def _check_options(options: HostOptions) -> None:
@@ -283,8 +303,7 @@ class _Host:
             if trial.is_stopping or not (code := trial.find_exit_code(code)):
                 continue
             say(f"The site {name} has failed with the code {code}. Its log, {self._get_log(name)}, ends with:")
-            for line in self._get_log(name).read_text(encoding="utf-8", errors="replace").splitlines()[-_SHOWN_LINES:]:
-                print(f"  {escape_unprintable(line)}", file=sys.stderr)
+            show_last_lines(self._get_log(name))
             if self._record.state == "new" and not self._trial_code:
                 self._trial_code = code
                 first.send_signal(signal.SIGTERM)

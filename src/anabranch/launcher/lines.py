@@ -8,6 +8,9 @@ from pathlib import Path
 from anabranch.utils.formatting import escape_unprintable
 from anabranch.utils.output import wrap_for_stream
 
+_SHOWN_LINES = 15
+_READ_BYTES = 16_384
+
 
 def say(message: str, command: str = "") -> None:
     """Print `message` to standard error, above any progress bar of tqdm. A `command` gets an unwrapped line."""
@@ -19,6 +22,19 @@ def say(message: str, command: str = "") -> None:
         else:
             print(text, file=sys.stderr)
         sys.stderr.flush()
+
+
+def read_last_lines(path: Path, count: int) -> list[str]:
+    """Return the last `count` lines of the log at `path` that have any text."""
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - _READ_BYTES))
+        return [line for line in file.read().decode(errors="replace").splitlines() if line.strip()][-count:]
+
+
+def show_last_lines(path: Path) -> None:
+    """Print the end of the log at `path`, which usually has the reason why its command has failed."""
+    for line in read_last_lines(path, _SHOWN_LINES):
+        print(f"  {escape_unprintable(line)}", file=sys.stderr)
 
 
 def append_to_log(path: Path, line: str) -> None:

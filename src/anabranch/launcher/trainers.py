@@ -30,7 +30,7 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
     """Let the `Trainer` in this `module` of transformers join the job when it trains."""
     import transformers
 
-    from anabranch.integrations.compat import RUN_EPOCH
+    from anabranch.integrations.compat import LOG_SAVE_EVALUATE, RUN_EPOCH
 
     if not hasattr(module.Trainer, RUN_EPOCH):
         refuse(
@@ -50,6 +50,11 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
             refuse(_SEARCH.format("A hyperparameter search"))
         if not any(isinstance(each, SpreadCallback) for each in self.callback_handler.callbacks):
             self.add_callback(SpreadCallback(strict=not resume_from_checkpoint))
+        if hosted.check:
+            self.args.output_dir = hosted.move_output(self.args.output_dir)
+            self.args.eval_on_start = False
+            setattr(self, LOG_SAVE_EVALUATE, lambda *_, **__: None)
+            return train(self, None, trial, *args, **rest)
         checkpoint = resume_from_checkpoint or _find_checkpoint(
             hosted,
             self.args.world_size,
@@ -62,8 +67,8 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
 
 
 def patch_training_arguments(module: ModuleType, hosted: HostedSite) -> None:
-    """Give a site that shares its machine an `output_dir` of its own, before the tool looks into that."""
-    if not hosted.output_name:
+    """Give a check, or a site that shares its machine, an `output_dir` of its own, before the tool looks into that."""
+    if not (hosted.output_name or hosted.check):
         return
     complete = module.TrainingArguments.__post_init__
 
@@ -71,6 +76,9 @@ def patch_training_arguments(module: ModuleType, hosted: HostedSite) -> None:
     def complete_and_move(self: Any) -> None:
         complete(self)
         self.output_dir = hosted.move_output(self.output_dir)
+        if hosted.check:
+            self.report_to = []
+            self.push_to_hub = False
 
     module.TrainingArguments.__post_init__ = complete_and_move
 
@@ -94,15 +102,30 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
             self.callbacks.insert(0, SpreadCallback(strict=not own_checkpoint))
         processes = self.num_devices * self.num_nodes
-        call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, processes, Path.is_file)
+        if hosted.check:
+            _silence_lightning(self, package, hosted)
+            call.arguments["ckpt_path"] = None
+        else:
+            call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, processes, Path.is_file)
         return fit(*call.args, **call.kwargs)
 
     package.Trainer.fit = fit_as_site
-    if hosted.output_name:
+    if hosted.output_name or hosted.check:
         _move_argument(package.Trainer, "default_root_dir", hosted, default=".")
         _move_argument(package.callbacks.ModelCheckpoint, "dirpath", hosted)
         _move_argument(package.loggers.CSVLogger, "save_dir", hosted)
         _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosted)
+
+
+def _silence_lightning(trainer: Any, package: ModuleType, hosted: HostedSite) -> None:
+    """Keep a checked `trainer` from validating, logging and saving."""
+
+    class Logger(package.loggers.logger.DummyLogger):  # type: ignore[name-defined,misc]
+        save_dir = hosted.move_output("logs")
+
+    trainer.loggers = [Logger() for _ in trainer.loggers]
+    trainer.limit_val_batches = 0
+    trainer.save_checkpoint = lambda *_, **__: None
 
 
 def _move_argument(kind: Any, name: str, hosted: HostedSite, default: str | None = None) -> None:

@@ -45,17 +45,25 @@ def leaving_no_trace(module: nn.Module, *owners: object, on_host: bool = False) 
 def training_on_trial(module: nn.Module, *owners: object) -> Iterator[None]:
     """Like `leaving_no_trace`, for backward passes. They begin without gradients, dropout or batch statistics."""
     with leaving_no_trace(module, *owners, on_host=True), ExitStack() as stack, torch.enable_grad():
-        if is_compiler_loaded():  # Each other mode and shape would be compiled.
-            stack.enter_context(torch.compiler.set_stance("force_eager"))
         for parameter in module.parameters():
             stack.callback(setattr, parameter, "grad", parameter.grad)
             parameter.grad = None
         if not module.training:
             module.train()
+        stack.enter_context(without_noise(module))
+        yield
+
+
+@contextmanager
+def without_noise(module: nn.Module) -> Iterator[None]:
+    """Turn off dropout and batch statistics in `module`. The caller must be `preserving` it, which turns them on."""
+    with ExitStack() as stack:
+        if is_compiler_loaded():  # Each other mode and shape would be compiled.
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
         for part in module.modules():
             _silence(part, is_root=part is module)
-        vars(module)["train"] = lambda *_: module  # A trainer calls it before each pass.
-        stack.callback(vars(module).pop, "train", None)
+            vars(part)["train"] = lambda *_, part=part, **__: part  # A trainer calls it before each pass.
+            stack.callback(vars(part).pop, "train", None)
         yield
 
 

@@ -46,10 +46,15 @@ class Comparison(NamedTuple):
     length: float
     noise: float
 
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the parts' gradient mainly has another length."""
+        return math.isclose(self.difference, abs(1 - self.length), rel_tol=0.25)
+
     def describe(self) -> str:
         """Return the sentences that say by how much the parts differ, and what probably causes that."""
         size = f"The gradient of a batch differs by {self.difference:.1%} from that of its parts."
-        if math.isclose(self.difference, abs(1 - self.length), rel_tol=0.25):
+        if self.is_scaled:
             return f"{size} It mainly has another length, as if the loss were a sum and not a mean."
         return (
             f"{size} The loss probably compares the examples of a batch, as in-batch negatives do, or adds terms with "
@@ -83,12 +88,13 @@ def compare_parts(
     with training_on_trial(module, *owners), ExitStack() as undo:
         began = time.perf_counter()
         trial = _Trial(module, run_whole)
-        with trial.watching_precision():
-            is_noisy = agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR)
+        sampler = trial.sampler
+        with sampler.watching_precision():
+            is_noisy = agree(sampler.is_noisy(trial.measure_noise(batches[0])))
         if is_noisy:
             with suppress(Exception), ExitStack() as modes:  # A detector has no loss in evaluation mode.
                 evaluate_inner_modules(module, modes)
-                if not agree(trial.measure_noise(batches[0]) > trial.tolerance / _NOISE_FACTOR):
+                if not agree(sampler.is_noisy(trial.measure_noise(batches[0]))):
                     is_noisy = False
                     undo.enter_context(modes.pop_all())
         samples = list[Tensor]()
@@ -103,22 +109,80 @@ def compare_parts(
         noise = 0.0
         if is_noisy:
             repeats = [trial.run_whole(batch, len(batches) + seed) for seed, batch in enumerate(batches)]
-            noise = _measure(torch.stack(repeats), wholes)[0]
+            noise = measure_distance(torch.stack(repeats), wholes)[0]
         results = []
         for number, way in enumerate(ways):
             parts = [trial.run_parts(way, batch, seed) for seed, batch in enumerate(batches)]
-            results.append(Comparison(None, *_measure(torch.stack(parts), wholes), noise))
-            if not agree(results[-1].difference > trial.tolerance + _NOISE_FACTOR * noise):
+            results.append(Comparison(None, *measure_distance(torch.stack(parts), wholes), noise))
+            if not agree(results[-1].difference > sampler.find_limit(noise)):
                 return results[-1]._replace(way=number)
         return results[0]
 
 
-def _measure(gradients: Tensor, wholes: Tensor) -> tuple[float, float]:
+def measure_distance(gradients: Tensor, wholes: Tensor) -> tuple[float, float]:
     """Return the distance of the `gradients` [batches, values] from the finite `wholes`, and their relative norm."""
     is_finite = wholes.isfinite().all(1)
     gradients = gradients[is_finite].nan_to_num(0.0, 0.0, 0.0)  # Training leaves such a part out.
     norm = float(wholes[is_finite].norm()) or float(gradients.norm()) or 1.0
     return float((gradients - wholes[is_finite]).norm()) / norm, float(gradients.norm()) / norm
+
+
+def combine_parts(sites: Sequence[tuple[float, Tensor]]) -> Tensor:
+    """Return the mean of the gradients of these `sites`, each of which has a weight and a sample."""
+    total = sum(weight for weight, _ in sites) or 1.0
+    return torch.stack([sample.nan_to_num(0.0, 0.0, 0.0) * (weight / total) for weight, sample in sites]).sum(0)
+
+
+class GradientSampler:
+    """The source of samples of the gradients of `module`, which also knows how far two of those may differ."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._parameters = [p for p in module.parameters() if p.requires_grad] or [*module.parameters()]
+        self.device = self._parameters[0].device
+        self._stride = (sum(to_local(p).numel() for p in self._parameters) // _MAX_VALUES) | 1
+        uses_tf32 = self.device.type == "cuda"  # Its convolutions do by default.
+        self._tolerance = 10 * _TOLERANCE if uses_tf32 else _TOLERANCE
+
+    def expect_half_precision(self) -> None:
+        """Tolerate the rounding of 16 bits from now on."""
+        self._tolerance = _HALF_TOLERANCE
+
+    @contextmanager
+    def watching_precision(self) -> Iterator[None]:
+        """Call `expect_half_precision` if any layer returns that within the context."""
+
+        def watch(_module: nn.Module, _inputs: object, output: Any) -> None:
+            if isinstance(output, Tensor) and output.is_floating_point() and output.itemsize < torch.float32.itemsize:
+                self.expect_half_precision()
+
+        with ExitStack() as stack:
+            for part in self._module.modules():
+                if not isinstance(part, torch.jit.ScriptModule):
+                    stack.enter_context(part.register_forward_hook(watch))
+            yield
+
+    def is_noisy(self, noise: float) -> bool:
+        """Return whether that distance between two gradients of one batch is more than rounding."""
+        return noise > self._tolerance / _NOISE_FACTOR
+
+    def find_limit(self, noise: float) -> float:
+        """Return the largest difference that rounding and that `noise` can explain."""
+        return self._tolerance + _NOISE_FACTOR * noise
+
+    def sample(self, gradient: Tensor) -> Tensor:
+        """Return a copy of evenly spaced values of `gradient`."""
+        return to_local(gradient).to_dense().flatten()[:: self._stride].to("cpu", torch.float32, copy=True)
+
+    def sample_all(self) -> Tensor:
+        """Return evenly spaced values of the module's present gradients."""
+        samples = []
+        for parameter in self._parameters:
+            if parameter.grad is None:
+                samples.append(torch.zeros(-(-to_local(parameter).numel() // self._stride), device="cpu"))
+            else:
+                samples.append(self.sample(parameter.grad))
+        return torch.cat(samples)
 
 
 class _Trial(Generic[B]):
@@ -127,50 +191,25 @@ class _Trial(Generic[B]):
     def __init__(self, module: nn.Module, run_whole: Callable[[B], object]) -> None:
         self._module = module
         self._run_whole = run_whole
-        self._parameters = [p for p in module.parameters() if p.requires_grad]
-        self._device = self._parameters[0].device
-        self._stride = (sum(to_local(p).numel() for p in self._parameters) // _MAX_VALUES) | 1
-        uses_tf32 = self._device.type == "cuda"  # Its convolutions do by default.
-        self.tolerance = 10 * _TOLERANCE if uses_tf32 else _TOLERANCE
-
-    @contextmanager
-    def watching_precision(self) -> Iterator[None]:
-        """Raise the `tolerance` if any layer returns half precision within the context."""
-
-        def watch(_module: nn.Module, _inputs: object, output: Any) -> None:
-            if isinstance(output, Tensor) and output.is_floating_point() and output.itemsize < torch.float32.itemsize:
-                self.tolerance = _HALF_TOLERANCE
-
-        with ExitStack() as stack:
-            for part in self._module.modules():
-                if not isinstance(part, torch.jit.ScriptModule):
-                    stack.enter_context(part.register_forward_hook(watch))
-            yield
+        self.sampler = GradientSampler(module)
 
     def measure_noise(self, batch: B) -> float:
         """Return the distance between the gradients of `batch` under two seeds."""
-        return _measure(self.run_whole(batch, 1)[None], self.run_whole(batch, 0)[None])[0]
+        return measure_distance(self.run_whole(batch, 1)[None], self.run_whole(batch, 0)[None])[0]
 
     def run_whole(self, batch: B, seed: int) -> Tensor:
         self._module.zero_grad(set_to_none=True)
-        with private_generators(seed, self._device):
+        with private_generators(seed, self.sampler.device):
             self._run_whole(batch)
         return self._take_sample()
 
     def run_parts(self, way: Callable[[B], Iterable[float]], batch: B, seed: int) -> Tensor:
         self._module.zero_grad(set_to_none=True)
-        with private_generators(seed, self._device):
-            sites = [(weight, self._take_sample()) for weight in way(batch)]
-        total = sum(weight for weight, _ in sites) or 1.0
-        return torch.stack([sample.nan_to_num(0.0, 0.0, 0.0) * (weight / total) for weight, sample in sites]).sum(0)
+        with private_generators(seed, self.sampler.device):
+            return combine_parts([(weight, self._take_sample()) for weight in way(batch)])
 
     def _take_sample(self) -> Tensor:
-        """Return evenly spaced values of the present gradients, and remove those."""
-        samples = []
-        for parameter in self._parameters:
-            if parameter.grad is None:
-                samples.append(torch.zeros(-(-to_local(parameter).numel() // self._stride), device="cpu"))
-            else:
-                samples.append(to_local(parameter.grad).to_dense().flatten()[:: self._stride].float().cpu())
+        sample = self.sampler.sample_all()
+        for parameter in self._module.parameters():
             parameter.grad = None
-        return torch.cat(samples)
+        return sample

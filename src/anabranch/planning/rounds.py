@@ -68,6 +68,14 @@ def add_link(conditions: Conditions, topology: Topology, scale: float = 1.0) -> 
     return conditions._replace(latency=latency, bytes_per_second=link.bandwidth)
 
 
+def predict_mean_step(conditions: Conditions, choice: Choice, trial: Choice | None) -> float:
+    """Return the seconds of a step of `auto` with that `choice`. Local steps also pay for any `trial` before them."""
+    seconds = predict_step_seconds(conditions, choice)
+    if trial and conditions.steps and not choice.is_exact:
+        seconds += predict_trial_wait(conditions, trial) / conditions.steps
+    return seconds
+
+
 @dataclass(frozen=True)
 class RoundSimulator:
     """A simulator of `strategy` between the workers of `topology`, which are all like `worker`.
@@ -122,10 +130,7 @@ class RoundSimulator:
         topology, workers = self.topology, self.topology.workers
         sent = workers * count_round_bytes(conditions.weights, workers, choice) / choice.round_steps
         leaving = (workers - workers / topology.ends) / (workers - 1) if topology.link_key == "between_sites" else 0
-        seconds = predict_step_seconds(conditions, choice)
-        if self.trial and not choice.is_exact:
-            seconds += predict_trial_wait(conditions, self.trial) / conditions.steps
-        return Cost(seconds, sent, leaving * sent)
+        return Cost(predict_mean_step(conditions, choice, self.trial), sent, leaving * sent)
 
     def measure_memory(self) -> int:
         """Return the bytes that the strategy keeps on a worker between steps, beside the model and its optimizer."""

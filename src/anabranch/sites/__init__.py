@@ -60,6 +60,7 @@ if TYPE_CHECKING:
         SHIFTED,
         SURE,
         Arrival,
+        count_work,
         find_place,
         has_different_data,
     )
@@ -163,6 +164,7 @@ __all__ = [
     "check_site_options",
     "choose_beat_seconds",
     "compare_properties",
+    "count_work",
     "describe_balance",
     "describe_gain",
     "describe_shares",
@@ -215,7 +217,8 @@ export_lazily(
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
         "sites.log.shares": "divide_batch divide_equally locate_share plan_division",
-        "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival find_place has_different_data",
+        "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival count_work find_place "
+        "has_different_data",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -72,6 +72,7 @@ from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
 from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import log_wrapped, logger
@@ -353,6 +354,8 @@ class ModelPhases(ResolvedPhases):
         splits = (
             get_job_value(self._run.config, SPLIT_BATCHES) if self._site else options.batches_per_step < phase.workers
         )
+        if is_checked():
+            splits = options.split_batches
         if splits is False:
             if self._site:
                 log_wrapped(f"{ADDING}.")
@@ -383,6 +386,11 @@ class ModelPhases(ResolvedPhases):
         likelihood_monitor = None
         if options.likelihood_each:
             likelihood_monitor = LikelihoodMonitor(self.model, run.dataset, options.likelihood_each, options.epochs)
+
+        def check_layer(rbm: torch.nn.Module, _: str, make_task: Any, set_biases: Callable[[], None]) -> Any:
+            set_biases()
+            return self._check(phase, rbm, make_task)
+
         with self._journal.evaluating(likelihood_monitor, _paused_fraction(phase.plan.strategy, comm)):
             pretrain(
                 self.model,
@@ -392,7 +400,7 @@ class ModelPhases(ResolvedPhases):
                 self._journal,
                 self._workload.backend.wrap_objective,
                 likelihood_monitor,
-                self._site.train if self._site else None,
+                check_layer if is_checked() else self._site.train if self._site else None,
             )
 
     def finish_pretraining(self) -> None:
@@ -453,6 +461,8 @@ class ModelPhases(ResolvedPhases):
         if self._site:
             join = partial(self._site.train, network, name)
             plan = self._site.adapt(plan)
+        elif is_checked():
+            join = partial(self._check, phase, network)
         with (
             journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)),
             _wrapping_blocks(run, network, comm),
@@ -462,6 +472,13 @@ class ModelPhases(ResolvedPhases):
         self._replica.gather(network, journal)
         if kept_epoch is not None:
             journal.record_kept_epoch(kept_epoch, eval_every)
+
+    def _check(self, phase: Phase[Any], module: torch.nn.Module, make_task: Any) -> Any:
+        from anabranch.training.checking import check_task  # Few runs need it.
+
+        ranks = self._workload.backend.comm
+        has_gradients = isinstance(phase.plan, Supervision)
+        check_task(self._run.config, phase.plan.strategy, ranks, module, make_task, has_gradients=has_gradients)
 
     def _choose_norm_mode(self, phase: Phase[Any]) -> NormMode:
         """Return when to record the gradient norm.

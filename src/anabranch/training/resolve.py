@@ -74,7 +74,7 @@ from anabranch.training.supervise import Supervision
 from anabranch.training.units import resolve_units
 from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_optimizer
 from anabranch.utils.cores import choose_thread_count, set_threads
-from anabranch.utils.launch_info import count_local_ranks
+from anabranch.utils.launch_info import count_local_ranks, is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.status import log_wrapped, logger, logging_after
 from anabranch.utils.torch_compat import is_batch_or_instance_norm
@@ -163,7 +163,7 @@ def _compare_parts(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
     phase = cast(Phase[Supervision], run.training)
     plan = phase.plan
     splits = get_job_value(run.config, SPLIT_BATCHES) is not False if parallel.join else parallel.split_batches
-    if not (splits and (parallel.join or run.workers > 1)) or run.model.is_language_model:
+    if not (is_checked() or (splits and (parallel.join or run.workers > 1))) or run.model.is_language_model:
         return run
     if any(p.is_meta for p in module.parameters()):
         return run

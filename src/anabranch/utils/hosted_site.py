@@ -3,17 +3,19 @@
 import json
 import os
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
 from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
+from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused"]
+Event = Literal["python", "joined", "refused", "checked"]
 
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
+_LEFTOVERS = "leftovers"
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,7 @@ class HostedSite:
         start_sites: The number of sites for which the job waits at its start.
         output_name: The name to add to the tool's output folder, because another site has the same one.
         allows_other_steps: Whether optimizers may step while the process is no site.
+        check: What the command is only run to find out. It then has no token, and its output goes to `receipts`.
     """
 
     version: str
@@ -45,6 +48,7 @@ class HostedSite:
     start_sites: int | None = None
     output_name: str = ""
     allows_other_steps: bool = False
+    check: Literal["", "result", "result and speed"] = ""
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -67,12 +71,30 @@ class HostedSite:
 
     def move_output(self, folder: str | os.PathLike[str]) -> str:
         """Return the site's own counterpart of the tool's output `folder`."""
+        if self.check:
+            return self._move_to_receipts(Path(folder))
         text = os.fspath(folder).rstrip("/\\")
         if not self.output_name or any(part.endswith(self.output_name) for part in Path(text).parts):
             return os.fspath(folder)
         if "://" not in text and Path.cwd().is_relative_to(Path(folder).resolve()):
             return str(Path(folder, self.output_name))
         return f"{text}-{self.output_name}"
+
+    def _move_to_receipts(self, folder: Path) -> str:
+        if folder.is_relative_to(self.receipts):
+            return str(folder)
+        for path in (folder.resolve(), *folder.resolve().parents):
+            if path in process.made_folders:  # The tool has written there before it made its trainer.
+                with Path(self.receipts, _LEFTOVERS).open("a", encoding="ascii") as file:
+                    file.write(json.dumps([str(path), path == folder.resolve()]) + "\n")
+        return str(Path(self.receipts, "output", folder.resolve().name))
+
+    def delete_leftovers(self) -> None:
+        """Delete the output folders that a checked command has itself created, and those around them if empty."""
+        with suppress(FileNotFoundError):
+            for path, is_output in map(json.loads, Path(self.receipts, _LEFTOVERS).read_bytes().splitlines()):
+                with suppress(OSError):
+                    (delete_tree if is_output else Path.rmdir)(Path(path))
 
     def read_note(self, name: str) -> Any:
         """Return what this or an earlier start has noted as `name` for the process's present job, or None."""
@@ -108,11 +130,15 @@ class _Process:
         job_number: The number of the job that it trains now or next. It rises when a loop has finished.
         is_joining: Whether it is inside `spread`.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
+        made_folders: The folders that it has created during a check.
+        own_strategy: The strategy that a checked script has named, if any.
     """
 
     job_number: int = 1
     is_joining: bool = False
     open_sites: int = 0
+    made_folders: set[Path] = field(default_factory=set)
+    own_strategy: str = ""
 
     @property
     def is_site(self) -> bool:

@@ -1,6 +1,7 @@
 """Detection of the launcher (mpirun, srun, torchrun or none), this process's rank and the loaded MPI library."""
 
 import ctypes
+import json
 import os
 import sys
 import traceback
@@ -71,6 +72,11 @@ def ignoring_launcher(alone: bool = True) -> Iterator[None]:
 def is_hosted() -> bool:
     """Return whether this process belongs to a command that `anabranch host` or `join` runs as a site."""
     return HOSTED in os.environ
+
+
+def is_checked() -> bool:
+    """Return whether this process `is_hosted` only for the few steps of `anabranch check`."""
+    return is_hosted() and bool(json.loads(os.environ[HOSTED])["check"])
 
 
 def count_mpi_ranks(environment: Mapping[str, str] = os.environ) -> int:

@@ -7,11 +7,11 @@ OVERVIEW = """\
 Train one PyTorch model on machines in several places, and end sooner.
   anabranch host          run your training command, and let other machines join
   anabranch join          train as a further site of such a job
+  anabranch check         test on one machine whether a second would help
   anabranch plan          predict whether more machines help, and give commands
   anabranch train         train a model alone, on several workers, or as a site
   anabranch coordinator   run only the meeting point of a job's sites
-  anabranch invite        make the token with which a site joins a job
-  anabranch revoke        end a site's token, and remove it from the job
+  anabranch invite        make a site's token; `anabranch revoke` ends it
   anabranch status        show the sites of a running job, and its loss
   anabranch predict       predict classes or values for new data
   anabranch evaluate      evaluate a trained model on its test set or other data
@@ -43,6 +43,7 @@ Run a training command as the first site of a job, and print how others join.
   --start-sites N      wait for that many sites before the first step
   --strategy NAME      default: auto; allreduce takes only exact steps
   --token-file FILE    use a coordinator that runs elsewhere
+  --no-check           begin a new job without `anabranch check`
   --resume, --new      continue or leave an unfinished job of another command
 
 The same command resumes the job, with the same tokens.
@@ -53,6 +54,23 @@ Examples:
   anabranch host --address hub.example.org:29400 --invite 3 -- python train.py
 
 All options: anabranch host --help
+""",
+    "check": """\
+usage: anabranch check [OPTIONS] -- COMMAND
+Say whether more machines would give a command's result, and how much sooner.
+
+  COMMAND         any that `anabranch host` takes; it runs for a few steps
+  --upload RATE   upload rate of each machine, such as 40Mbit/s
+  --latency TIME  one-way latency between the machines, such as 15ms
+  --json          print the figures as JSON
+
+The exit code is 1 if the result would differ.
+
+Examples:
+  anabranch check -- trl sft --config job.yaml
+  anabranch check --upload 40Mbit/s --latency 15ms -- python train.py
+
+All options: anabranch check --help
 """,
     "coordinator": """\
 usage: anabranch coordinator [--keys DIR] [--listen HOST:PORT]

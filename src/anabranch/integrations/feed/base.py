@@ -29,14 +29,28 @@ class Order(Protocol):
         """Leave the loader as it was."""
 
 
+class ItemCounter(Protocol):
+    """The receiver of the counts by which a job weights a site's present step. `JobSteps` documents it."""
+
+    def count_items(self, items: float, *, is_total: bool = False) -> None: ...
+
+    def count_terms(self, terms: float | None) -> None: ...
+
+
 class Feed(ABC):
     """The owner of a loop's data among these `sites`, if it has any. The methods are collective.
 
     It opens the loaders, counts the items by which a step is weighted, and begins and ends the data of each step.
+
+    Attributes:
+        is_endless: Whether neither a pass nor the job ends, because the loop is only checked.
     """
+
+    is_endless = False
 
     def __init__(self, sites: "ElasticGroup | None") -> None:
         self._sites = sites
+        self._counter: ItemCounter | None = sites.steps if sites else None
         self._has_tokens = False  # whether the loop has named those of its present step
 
     @abstractmethod
@@ -75,9 +89,15 @@ class Feed(ABC):
         """Let the site's next step count by the `tokens` of all its processes. A loop that `has_ranks` cannot."""
         if not 0 <= tokens < math.inf:
             raise UsageError(f"tokens must be finite and at least 0, got {tokens}.")
-        sites = self._sites
-        if sites and self.counts_items:
+        if self._counter and self.counts_items:
             self._has_tokens = True
-            sites.steps.count_items(sites.membership.processes.sum(tokens)[0], is_total=True)
-        elif sites or has_ranks:
+            self._counter.count_items(self._add_up(tokens), is_total=True)
+        elif self._sites or has_ranks:
             notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")
+
+    def _add_up(self, tokens: float) -> float:
+        return self._sites.membership.processes.sum(tokens)[0] if self._sites else tokens
+
+    def iter_endlessly(self, batches: Iterator[Any], length: int) -> Iterator[Any]:  # noqa: ARG002
+        """Yield a pass of a feed that `is_endless`, from `batches` that would end after that `length`."""
+        return batches

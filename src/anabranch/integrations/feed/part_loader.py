@@ -97,7 +97,10 @@ class PartLoader:
     def for_whole_batches(self) -> "PartLoader":
         """Return a loader of all microbatches of the same batches, for this process alone."""
         full_share = BatchShare(self._share.batch, self._share.microbatch, unit=self._share.unit)
-        return PartLoader(self.order, full_share, SiteProcesses(), self._seed, self.capacity.first)
+        return self._create_sibling(self.order, full_share, SiteProcesses(), self._seed, self.capacity.first)
+
+    def _create_sibling(self, *arguments: Any) -> "PartLoader":
+        return PartLoader(*arguments)
 
     def close(self) -> None:
         """End the loader's workers, and leave the user's samplers as they were."""

@@ -12,7 +12,7 @@ from torch import nn
 from anabranch.errors import UsageError
 from anabranch.integrations.feed import accelerate
 from anabranch.integrations.feed.backward import watching_backward
-from anabranch.integrations.feed.base import Feed
+from anabranch.integrations.feed.base import Feed, ItemCounter
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
 from anabranch.integrations.feed.job_order import JobOrder
 from anabranch.integrations.feed.loop_losses import LoopLosses, measure_gradients
@@ -35,6 +35,7 @@ from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definit
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.formatting import format_count
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -138,8 +139,10 @@ class SplitFeed(Feed):
         losses.has_several = recipe.batch > recipe.microbatch
         losses.accumulation = accelerate.get_accumulation(loader)
         self._losses = losses
-        if self._sites:
+        if self._counter:
             self._undo.enter_context(watching_backward(losses.watch))
+        if not is_hosted():
+            self._say("To test whether this loop's parts add up to its batch, run: anabranch check -- COMMAND")
 
     def make_shufflers(
         self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
@@ -212,7 +215,10 @@ class SplitFeed(Feed):
 
     def _make_loader(self, order: JobOrder) -> PartLoader:
         first = self.first if order.recipe.group == 1 else None  # GRPO cuts the batches of its loader itself.
-        return PartLoader(order, self.share, self.processes, self._seed, first, self._gpus)
+        return self._create_loader(order, self.share, self.processes, self._seed, first, self._gpus)
+
+    def _create_loader(self, *arguments: Any) -> PartLoader:
+        return PartLoader(*arguments)
 
     def _agree(self, proposal: Recipe, first: FirstSite | None, *, is_stored: bool) -> Recipe:
         is_settled = bool(self.state.any())
@@ -268,22 +274,26 @@ class SplitFeed(Feed):
                 "This site now has a state with other batches, data or seeds than it began with. Start it again, and "
                 "call any load_state_dict before prepare or batches."
             )
-        if self._sites:
-            self._count_step(self._sites, overflow=overflow)
+        if self._counter:
+            self._count_step(self._counter, overflow=overflow)
 
-    def _count_step(self, sites: ElasticGroup, *, overflow: bool) -> None:
+    def _add_up(self, tokens: float) -> float:
+        return self.processes.sum(tokens)[0]
+
+    def _count_step(self, counter: ItemCounter, *, overflow: bool) -> None:
+        is_exact = self._sites is None or self._sites.is_exact
         count: Count | None = None
         if self._losses:
-            count = self._losses.end_passes(is_exact=sites.is_exact, has_tokens=self._has_tokens)
+            count = self._losses.end_passes(is_exact=is_exact, has_tokens=self._has_tokens)
         elif not self._has_tokens:
             count = self.weights.count()
         if self._check:
             self._check.review()
-        if not (sites.is_exact or overflow or self.share.fraction == 1) and self._drop_undefined_gradient():
+        if not (is_exact or overflow or self.share.fraction == 1) and self._drop_undefined_gradient():
             count = Count(NO_ITEMS, NO_ITEMS)
         if count:
-            sites.steps.count_items(count.items, is_total=True)
-            sites.steps.count_terms(count.terms)
+            counter.count_items(count.items, is_total=True)
+            counter.count_terms(count.terms)
         self._has_tokens = False
 
     def _drop_undefined_gradient(self) -> bool:
@@ -309,7 +319,7 @@ class SplitFeed(Feed):
     def _check_part_was_read(self) -> None:
         """Refuse or report a step of a user's own loop for which no part of a batch was handed out."""
         unused = self._unused_parts
-        if unused is None or self._sites is None:
+        if unused is None or self._counter is None:
             return
         self._unused_parts = max(0, unused - 1)
         is_first = not self._has_stepped
@@ -363,8 +373,8 @@ class SplitFeed(Feed):
         """Let the site's next step count by the items of `part` too, unless that is spare."""
         self.share.is_spare = part.is_spare
         self.weights.begin_part(part)
-        if self._sites:
-            self._sites.steps.count_items(part.items)
+        if self._counter:
+            self._counter.count_items(part.items)
 
     def begin_microbatch(self, microbatch: Microbatch, scale: float = 1.0) -> None:
         """Give the following gradients the weight of `microbatch`, times the `scale` that the framework needs."""

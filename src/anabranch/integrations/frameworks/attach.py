@@ -26,7 +26,7 @@ from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.integrations.spread.interface import spread
 from anabranch.integrations.spread.wrappers import unwrap_optimizers
-from anabranch.utils.launch_info import is_hosted
+from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
 
 
@@ -46,7 +46,7 @@ def attach(adapter: Adapter, settings: Settings) -> Attachment:
 
 def _attach(adapter: Adapter, settings: Settings) -> Attachment:
     job = None
-    if names_sites(settings.options):
+    if names_sites(settings.options) or is_checked():
         offer = adapter.make_offer()
         job = JoinedTrainer(offer.length, read_header(adapter.read_state(adapter.rank)))
         if settings.options.get("split_batches"):
@@ -64,6 +64,8 @@ def _attach(adapter: Adapter, settings: Settings) -> Attachment:
                 progress.confirm_entry()
                 adapter.take_share(attachment, job, progress.split)
             job.enter(progress)
+            if progress.feed.is_endless:
+                job.outlast_check()
             adapter.follow_job(attachment, job)
     except BaseException as error:
         attachment.abort(error)

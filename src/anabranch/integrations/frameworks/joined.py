@@ -11,6 +11,7 @@ from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.integrations.spread.setup import ENDLESS
 from anabranch.sites import hash_text
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -110,6 +111,12 @@ class JoinedTrainer:
         elif self.steps > own.steps and self._workers.process == 0:
             announce(f"The job takes {steps:,} steps instead of this site's {own.steps:,}, so it repeats its data.")
         self._progress.compares_rates = self.steps == own.steps  # A stretched schedule moves in coarse steps.
+        self._progress.set_length(self.steps, self.epoch_steps)
+
+    def outlast_check(self) -> None:
+        """Let neither the training nor an epoch end, because the trainer is only checked."""
+        self.steps = ENDLESS
+        self.epoch_steps = self.epoch_steps and ENDLESS
         self._progress.set_length(self.steps, self.epoch_steps)
 
     def save_on_failure(self, get_step: Callable[[], int], save: Callable[[], object]) -> None:

@@ -153,11 +153,16 @@ def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy, *, has
 
 def with_optimizer_name(strategy: Strategy, optimizers: Sequence[Optimizer]) -> Strategy:
     """Return `strategy`, which if it is auto now knows the nearest named optimizer to those of the loop."""
-    if catalogue.name_of(strategy) != AUTO or all(isinstance(each, SGD) for each in optimizers):
+    if catalogue.name_of(strategy) != AUTO or (name := name_optimizers(optimizers)) == "sgd":
         return strategy
-    uses_muon = any("muon" in type(each).__name__.lower() for each in optimizers)
-    rule = replace(DEFAULT_RULE, name="muon" if uses_muon else "adamw")
-    return cast(Strategy, replace(cast(Any, strategy), rule=rule))
+    return cast(Strategy, replace(cast(Any, strategy), rule=replace(DEFAULT_RULE, name=name)))
+
+
+def name_optimizers(optimizers: Sequence[Optimizer]) -> str:
+    """Return the nearest of the optimizers that the rule of auto knows."""
+    if all(isinstance(each, SGD) for each in optimizers):
+        return "sgd"
+    return "muon" if any("muon" in type(each).__name__.lower() for each in optimizers) else "adamw"
 
 
 def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:

@@ -310,6 +310,14 @@ class ElasticOptions:
         return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group, loop=loop)
 
 
+def make_checked_site(
+    module: nn.Module, strategy: Strategy, shards: ShardGroup | None, group: dist.ProcessGroup | None, undo: ExitStack
+) -> Site:
+    """Return a site without a job, for `anabranch check`. `group` has its processes, unless DDP or `shards` do."""
+    processes = _connect_site(shards, group or find_ddp_group(module), undo)
+    return Site("check", processes, TorchCommunicator.single(), strategy)
+
+
 def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:
     """Return the strategy of a site that has named none: allreduce if these arguments allow it, and otherwise auto."""
     if store is not None and not is_relay_address(store) and set(options) <= catalogue.find("allreduce").takes.keys():

@@ -32,6 +32,19 @@ def describe_optimizers(optimizers: Sequence[Optimizer]) -> dict[str, str]:
     return {"the optimizer": f"{' and '.join(map(describe_optimizer, optimizers))}, with groups of {sizes} parameters"}
 
 
+def needs_exact(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether a loop with these `optimizers` cannot take local steps."""
+    return any(map(switches_weights, optimizers))
+
+
+def suits_exact(module: nn.Module, optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether auto may choose exact steps for a loop that trains `module` with these `optimizers`."""
+    embeddings = [each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
+    writes_weights = any(each.max_norm is not None for each in embeddings)
+    # Several optimizers may each have a backward pass of their own.
+    return len(optimizers) == 1 and not (step_needs_arguments(optimizers[0]) or writes_weights)
+
+
 class LoopStepper:
     """The `Stepper` of a user's `loop` among these `sites`. Its `optimizers` train the parameters `flat` of `module`.
 
@@ -63,11 +76,8 @@ class LoopStepper:
         self._has_reported = False
         self.scaler: Any = None
         self.is_spare = False
-        self.needs_exact = any(map(switches_weights, optimizers))
-        embeddings = [each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
-        writes_weights = any(each.max_norm is not None for each in embeddings)
-        # Several optimizers may each have a backward pass of their own.
-        self.suits_exact = len(optimizers) == 1 and not (step_needs_arguments(optimizers[0]) or writes_weights)
+        self.needs_exact = needs_exact(optimizers)
+        self.suits_exact = suits_exact(module, optimizers)
 
     @contextmanager
     def hooked(self, has_stepped: Callable[[], bool]) -> Iterator[None]:

@@ -25,7 +25,7 @@ from anabranch.integrations.spread.arguments import (
 )
 from anabranch.integrations.spread.connection import get_torch_ranks
 from anabranch.integrations.spread.runner_group import RunnerGroup
-from anabranch.integrations.spread.setup import Setup
+from anabranch.integrations.spread.setup import ENDLESS, Setup
 from anabranch.integrations.spread.state import StateFormat
 from anabranch.integrations.spread.wrappers import (
     BufferBroadcast,
@@ -41,6 +41,7 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
+from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
@@ -117,7 +118,12 @@ class Spread:
         setup = replace(setup, averages=averages, has_chosen_split=split_batches is not None)
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes, site_loop=joined.loop)
-        if split_batches:
+        if joined and is_checked():
+            from anabranch.integrations.checking.feed import CheckedFeed
+
+            setup = replace(setup, split=CheckedFeed(joined.processes, module, loss_reduction, setup.optimizers, steps))
+            steps = ENDLESS
+        elif split_batches:
             from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
 
             is_weighted = bool(getattr(strategy, "weight_by_examples", False))

@@ -3,24 +3,27 @@
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
-from typing import Any
+from dataclasses import replace
+from typing import Any, cast
 
 from torch import nn
 
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER
-from anabranch.integrations.spread.handle import Spread, call_at_end
+from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
+from anabranch.integrations.spread.handle import Spread, call_at_end, get_progress
 from anabranch.integrations.spread.wrappers import find_ddp_group
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry.catalogue import CATALOGUE
-from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.hosted_site import HostedSite, process
-from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
+from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks, is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
 
 Arguments = tuple[StrategyLike, dict[str, Any]]
+
+_CHECKED = ("steps", "steps_per_epoch", "process_group", "loss_reduction", YIELDED_STEPS)
 
 
 def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> Spread:
@@ -38,6 +41,8 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     HostedSite.read().leave_receipt("joined")
     process.open_sites += 1
     call_at_end(replica, _end_job)
+    if is_checked():
+        _end_check_with(replica)
     return replica
 
 
@@ -49,6 +54,9 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
     """
     hosted = HostedSite.read()
     passed = {name: value for name, value in options.items() if value is not None}
+    if hosted.check:
+        yield from _iter_checked_arguments(strategy, passed)
+        return
     if passed.get("survive"):
         raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
     check_same_coordinator(
@@ -71,6 +79,29 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
         yield strategy, {**options, **added, **passed}
     finally:
         process.is_joining = False
+
+
+def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -> Iterator[Arguments]:
+    """Yield the arguments with which a loop computes its gradients as a site would, but meets and stores nothing."""
+    from anabranch.integrations.checking.course import end_for_added_batches
+
+    if passed.get("split_batches") is False or "examples_per_step" in passed:
+        end_for_added_batches()
+    process.own_strategy = "" if isinstance(strategy, DefaultStr) else parse_strategy(strategy).name
+    process.is_joining = True
+    try:
+        yield "allreduce", {name: passed[name] for name in _CHECKED if name in passed} | {"split_batches": True}
+    finally:
+        process.is_joining = False
+
+
+def _end_check_with(replica: Spread) -> None:
+    """End the check if the loop of `replica` ends first, because the program is about to save its model."""
+    from anabranch.integrations.checking.feed import CheckedFeed
+
+    course = cast(CheckedFeed, get_progress(replica).feed).course
+    course.job = replace(course.job, strategy=process.own_strategy)
+    call_at_end(replica, lambda error: None if error else course.end())
 
 
 def _end_job(error: BaseException | None) -> None:

@@ -52,7 +52,7 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.fields import DefaultStr, to_stored_options
-from anabranch.utils.launch_info import ignoring_launcher, is_hosted
+from anabranch.utils.launch_info import ignoring_launcher, is_checked, is_hosted
 from anabranch.utils.torch_compat import is_dtensor
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -262,7 +262,7 @@ def spread(
             from anabranch.integrations.spread.averages import Averages
 
             copies = Averages(averages, module)
-        if store is None:
+        if store is None and not is_checked():
             check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
             shards = _open_shard_group(module, undo)
@@ -314,6 +314,12 @@ def spread(
                 joined = elastic.join(module, parsed, local_strategy, shards, undo, is_finished=is_finished)
                 comm = joined.comm
                 resolved_strategy = joined.strategy
+                torch_ranks = get_torch_ranks(comm.alone(), None)
+            elif is_checked():
+                from anabranch.integrations.spread.elastic import make_checked_site
+
+                joined = make_checked_site(module, resolved_strategy, shards, torch_group, undo)
+                comm = joined.comm
                 torch_ranks = get_torch_ranks(comm.alone(), None)
             else:
                 launch = undo.enter_context(ExitStack())

@@ -34,6 +34,9 @@ if TYPE_CHECKING:
     from anabranch.sites import SiteProcesses
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
+ENDLESS = 1_000_000
+"""The length of a loop that is only checked, and that thus never reaches its end."""
+
 
 class Guard(Protocol):
     """The context of all calls into a loop's strategy. An error ends the loop, and reaches the other ranks."""

@@ -122,7 +122,7 @@ def weigh_updates(arrivals: Sequence[Arrival], earlier_norm: float) -> list[floa
     Otherwise it is proportional to the examples or tokens behind the update, or to the site's data if the sites split
     different ones. `earlier_norm` is the result of `remember_norm` after the previous round, or 0 if none is known.
     """
-    examples = _count_data(arrivals) if has_different_data(arrivals) else _count_work(arrivals)
+    examples = _count_data(arrivals) if has_different_data(arrivals) else count_work(arrivals)
     if all(arrival.is_gradient for arrival in arrivals):
         return _weigh_gradients(arrivals, examples, earlier_norm)
     most = max(examples, default=0)
@@ -156,7 +156,7 @@ def _count_data(arrivals: Sequence[Arrival]) -> list[float]:
     return counts
 
 
-def _count_work(arrivals: Sequence[Arrival]) -> list[float]:
+def count_work(arrivals: Sequence[Arrival]) -> list[float]:
     """Return the work behind each update, in the finest unit that all sites have counted."""
     working = [arrival for arrival in arrivals if arrival.share]
     if all(arrival.terms > 0 for arrival in working):

@@ -1,5 +1,7 @@
 """A site's or a worker's part of each batch, in a job that splits its batches."""
 
+from collections.abc import Sequence
+
 from torch import Tensor
 
 from anabranch.utils.shares import Parts
@@ -60,6 +62,13 @@ class BatchShare:
     def counts_examples(self) -> bool:
         """Whether the site's microbatches count by their examples, and not equally as the recipe's do."""
         return self.fraction < 1 and (self.is_cut or not self.has_microbatches)
+
+    def take(self, counts: Sequence[int], number: int) -> None:
+        """Take the part with that `number`, of a batch that is divided into these `counts`."""
+        start = sum(counts[:number])
+        self.positions = range(start, start + counts[number])
+        self.place = (number, len(counts))
+        self.is_whole = all(count % self.unit == 0 for count in counts)
 
     def take_warning(self) -> str:
         """Return and forget the `warning`, if the site now cuts a microbatch."""

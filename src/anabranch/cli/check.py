@@ -1,0 +1,138 @@
+"""`anabranch check`: say on one machine whether more machines would give the same result, and how much sooner."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from anabranch.cli.command_split import check_dashes, split_command
+from anabranch.launcher.check import CheckFailed, describe_result, run_check
+from anabranch.launcher.command import check_command
+from anabranch.planning.checked_job import predict_job
+from anabranch.planning.homes import parse_rate
+from anabranch.simulation.cluster import Link
+from anabranch.simulation.cluster.units import parse_link_option
+from anabranch.utils.check_report import CheckReport
+from anabranch.utils.command_options import parse_plain_options, plain_option
+from anabranch.utils.formatting import format_bit_rate, format_long_duration, wrap_lines
+from anabranch.utils.output import get_terminal_width, print_lines
+
+DESCRIPTION = """\
+COMMAND may be any that `anabranch host` takes. Its own loop computes a few batches whole and in parts, and is ended
+before it saves anything. The exit code is 1 if the result would differ, and that of COMMAND if it fails.
+"""
+
+_LOCAL = Link(0.0005, 1e9 / 8)
+_HOME = Link(0.05, 20e6 / 8)
+_WORTHWHILE = 1.1
+
+
+@dataclass(frozen=True)
+class CheckOptions:
+    """Options of `anabranch check`."""
+
+    upload: str | None = plain_option("RATE")
+    """Upload rate of each machine, such as 40Mbit/s. Default: a local network, and a home with 20Mbit/s."""
+    latency: str | None = plain_option("TIME")
+    """One-way latency between the machines, such as 15ms. Default: 50ms beside --upload."""
+    json: bool = False
+    """Print the figures as JSON."""
+    allow_other_steps: bool = False
+    """Let optimizers step outside the job, as for `anabranch host`."""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run `anabranch check` with the command-line `arguments`, and return the exit code."""
+    flags, command = split_command(arguments)
+    check_dashes(arguments, "anabranch check")
+    options = parse_plain_options(CheckOptions, flags, "anabranch check", DESCRIPTION)
+    links = _choose_links(options)
+    check_command(command, "anabranch check")
+    try:
+        report = run_check(command, times_steps=True, allows_other_steps=options.allow_other_steps)
+    except CheckFailed as failure:
+        return failure.code
+    rows = _predict(report, links)
+    if options.json:
+        print(json.dumps(asdict(report) | {"predictions": rows}, indent=2))
+    else:
+        print_lines(_format_answer(report, rows))
+    return int(report.verdict == "different")
+
+
+def _choose_links(options: CheckOptions) -> dict[str, Link]:
+    if options.upload is None and options.latency is None:
+        return {"local network": _LOCAL, "home connection": _HOME}
+    latency = _HOME.latency if options.latency is None else parse_link_option("latency", options.latency)
+    return {
+        "your link": Link(latency, _HOME.bandwidth if options.upload is None else parse_rate("upload", options.upload))
+    }
+
+
+def _predict(report: CheckReport, links: dict[str, Link]) -> list[dict[str, Any]]:
+    rows = []
+    for name, link in links.items():
+        for share in report.shares[1:]:
+            seconds, choice = predict_job(report.job, share, link)
+            kind = "local" if not choice.is_exact else "exact" if choice.compress == "none" else "compressed"
+            row = {"link": name, "bytes_per_second": link.bandwidth, "latency": link.latency}
+            row |= {"machines": share.machines, "sites": share.sites, "step_seconds": seconds}
+            rows.append(row | {"speedup": report.shares[0].seconds / seconds, "steps": kind, "strategy": choice.flags})
+    return rows
+
+
+def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[str]:
+    def wrap(*paragraphs: str) -> list[str]:
+        return [line for text in paragraphs for line in wrap_lines(text, min(get_terminal_width(), 100), rest="")]
+
+    verdict, *details = describe_result(report)
+    if not rows:
+        untimed = [] if report.verdict == "unchecked" else ["The program ended or saved before its steps were timed."]
+        return wrap(verdict, *details, *untimed)
+    head = [verdict] if report.verdict == "different" else [verdict, _describe_gain(rows[0])]
+    return [
+        *wrap(*head),
+        "",
+        *wrap(*details),
+        "",
+        *_format_table(report, rows),
+        "",
+        *wrap(_describe_rows(report, rows)),
+    ]
+
+
+def _describe_gain(row: dict[str, Any]) -> str:
+    link = row["link"] if row["link"].startswith("your") else f"a {row['link']}"
+    if row["speedup"] < _WORTHWHILE:
+        return f"A second machine would not end it sooner on {link}."
+    steps = "" if row["steps"] == "exact" else f", with {row['steps']} steps"
+    return f"Two machines would end it {row['speedup']:.1f} times as soon on {link}{steps}."
+
+
+def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[str]:
+    def format_time(step_seconds: float) -> str:
+        return format_long_duration(step_seconds * (report.job.steps or 1))
+
+    time = f"{report.job.steps:,} steps" if report.job.steps else "a step"
+    table = [("link", "machines", time, "sooner", "steps"), ("", "1", format_time(report.shares[0].seconds), "", "")]
+    for row in rows:
+        link = f"{row['link']}, {format_bit_rate(row['bytes_per_second'])}, {row['latency'] * 1000:g} ms"
+        is_first = row["machines"] == rows[0]["machines"]
+        figures = (str(row["machines"]), format_time(row["step_seconds"]), f"{row['speedup']:.2f}x")
+        table.append((link if is_first else "", *figures, row["steps"]))
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    return [
+        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(row, "<>>><", widths, strict=True)).rstrip()
+        for row in table
+    ]
+
+
+def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]]) -> str:
+    sentences = ["The times leave out the start and any evaluation."]
+    if inexact := [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]:
+        sentences.append(f"With {' or '.join(inexact)} steps, the result is close, but not the same.")
+    if idle := [row for row in rows if row["sites"] < row["machines"]]:
+        sentences.append(f"A batch has parts for only {idle[0]['sites']} machines.")
+    if report.job.strategy not in ("", "auto", "allreduce"):
+        sentences.append(f"The table is for the default strategy, and not for the program's {report.job.strategy}.")
+    return " ".join(sentences)

@@ -1,0 +1,34 @@
+"""The likely cause of a difference between a batch and its parts, and its remedy."""
+
+from collections.abc import Sequence
+
+from anabranch.objectives.comparison import Comparison
+
+_ADD = "let each site add a whole batch of its own, with host --no-split-batches. That trains on larger batches."
+_COMPARES = (
+    "The loss probably compares the examples of a batch, as in-batch negatives do, or is divided by a count of its "
+    "own, such as that of its positives."
+)
+
+
+def explain_loop(comparison: Comparison, warnings: Sequence[str]) -> tuple[str, str]:
+    """Return the cause and the remedy for a user's own loop, to which a site would have given these `warnings`."""
+    if warnings:
+        cause, _, remedy = warnings[0].rpartition(". ")
+        return f"{cause}.", remedy
+    if comparison.is_scaled:
+        return (
+            "It mainly has another length, as if the loss were a sum, or were divided by a fixed number.",
+            'If so, pass loss_reduction="sum" to spread. Otherwise divide the loss by the size of the batch at hand.',
+        )
+    return _COMPARES, f"Pass such a count to replica.average_gradients(tokens=n) before the step. Otherwise {_ADD}"
+
+
+def explain_trainer(comparison: Comparison, *, is_cut: bool) -> tuple[str, str]:
+    """Return the cause and the remedy for a trainer, whose microbatches were whole unless it `is_cut`."""
+    if is_cut and not comparison.is_scaled:
+        return _COMPARES, f"Accumulate at least one microbatch for each site, so that they take whole ones. Or {_ADD}"
+    return (
+        "The training step probably scales its loss in a way of its own, and so ignores the weight of a site's part.",
+        f"Leave the scale to the trainer, and change only the function that computes the loss. Or {_ADD}",
+    )

@@ -1,0 +1,72 @@
+"""The changes to torch in a checked process. That process never trains on, so only `without_dropout` is undone."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.optim.lr_scheduler import LRScheduler
+
+from anabranch.models.trial import without_noise
+
+_DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
+_DROPOUT_LAYERS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout, nn.FeatureAlphaDropout)
+_DROPOUT_POSITION = 4  # among the arguments of the fused attention
+
+_rates = set[float]()  # of all dropout that has been turned off
+
+
+def has_dropout() -> bool:
+    """Return whether `without_dropout` has turned off any."""
+    return any(_rates)
+
+
+@contextmanager
+def without_dropout(module: nn.Module) -> Iterator[None]:
+    """Like `without_noise`, which cannot reach the dropout that a module calls as a function."""
+    for part in module.modules():
+        if part.training and isinstance(part, _DROPOUT_LAYERS):
+            _rates.add(part.p)
+        elif part.training and isinstance(part, nn.RNNBase | nn.MultiheadAttention):
+            _rates.add(part.dropout)
+    replacements = dict.fromkeys(_DROPOUTS, _keep_all) | {"scaled_dot_product_attention": _attend_to_all}
+    with without_noise(module), ExitStack() as undo:
+        for name, replacement in replacements.items():
+            undo.callback(setattr, F, name, getattr(F, name))
+            setattr(F, name, partial(replacement, getattr(F, name)))
+        yield
+
+
+def _keep_all(_dropout: object, input: Tensor, p: float = 0.5, training: bool = True, *_: Any, **__: Any) -> Tensor:
+    _rates.add(p if training else 0.0)
+    return input
+
+
+def _attend_to_all(attend: Callable[..., Tensor], *args: Any, **keywords: Any) -> Tensor:
+    if len(args) > _DROPOUT_POSITION:
+        _rates.add(args[_DROPOUT_POSITION])
+        return attend(*args[:_DROPOUT_POSITION], 0.0, *args[_DROPOUT_POSITION + 1 :], **keywords)
+    _rates.add(keywords.pop("dropout_p", 0.0))
+    return attend(*args, **keywords)
+
+
+def stop_schedulers() -> None:
+    """Keep torch's schedulers at their first rate. A check may take more steps than one of them has."""
+    step = LRScheduler.step
+
+    @wraps(step)
+    def step_at_first(self: LRScheduler, *args: Any, **keywords: Any) -> None:
+        if self.last_epoch < 0:  # Its constructor calls it.
+            step(self, *args, **keywords)
+
+    LRScheduler.step = step_at_first  # type: ignore[method-assign]
+
+
+def replace_saving(on_save: Callable[[], None]) -> None:
+    """Call `on_save` whenever the program would save tensors, and save none. It could later resume from them."""
+    for owner, name in ((torch, "save"), (safetensors.torch, "serialize_file")):
+        setattr(owner, name, lambda *_, **__: on_save())

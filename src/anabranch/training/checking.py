@@ -1,0 +1,78 @@
+"""The course of `anabranch check`, for a run of `anabranch train`."""
+
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+import torch
+from torch import nn
+
+from anabranch.comm.base import Communicator
+from anabranch.integrations.checking.course import Course, Gradient, Outcome, end_for_added_batches
+from anabranch.integrations.checking.findings import explain_trainer
+from anabranch.integrations.checking.patches import without_dropout
+from anabranch.models.state import preserving
+from anabranch.objectives.wrapped import find_counted
+from anabranch.optim import DEFAULT_RULE
+from anabranch.sites import SiteProcesses
+from anabranch.strategies import Strategy, Task, TaskState
+from anabranch.strategies.registry.declaration import rule_of
+from anabranch.strategies.runtime.task import name_optimizer
+from anabranch.training.config.schema import Config
+from anabranch.utils.check_report import CheckedJob
+from anabranch.utils.hosted_site import process
+
+
+def check_task(
+    config: Config,
+    strategy: Strategy,
+    ranks: Communicator | None,
+    module: nn.Module,
+    make_task: Callable[[TaskState | None], Task],
+    *,
+    has_gradients: bool = True,
+) -> NoReturn:
+    """Check the first task of a run, which trains `module` on all its `ranks`, and end the process.
+
+    A task without `has_gradients`, as that of an RBM, takes no exact steps.
+    """
+    task = make_task(None)
+    objective = task.objective
+    shard = task.shard
+    if shard.share is None:
+        end_for_added_batches()
+    rule = rule_of(strategy) or DEFAULT_RULE
+    optimizer = task.optimizer(rule, objective.weights)
+    counted = find_counted(objective)
+    processes = SiteProcesses(ranks.rank, ranks.size, ranks.allreduce) if ranks else SiteProcesses()
+    job = CheckedJob(
+        round(processes.sum(len(objective.weights))[0]),
+        task.total_steps,
+        name_optimizer(task, rule),
+        processes.size,
+        objective.weights.is_cpu,
+        may_be_exact=has_gradients,
+        strategy=process.own_strategy,
+    )
+    course = Course(module, shard.share, processes, job, lambda x: explain_trainer(x, is_cut=course.is_cut))
+    if config.training.dtype not in ("float32", "float64"):
+        course.sampler.expect_half_precision()
+    objective.start_epoch(shard.seed)
+    requests = course.run()
+    request = next(requests)
+    while True:
+        batch = next(shard.batches(0, request.start % shard.steps))
+        began = time.perf_counter()
+        gradients = []
+        if request.is_compared:
+            with preserving(module, on_host=True), without_dropout(module):
+                sample = course.sampler.sample(objective.gradient(batch)[1])
+            examples = len(shard.share.positions) if shard.share.has_microbatches else len(batch)
+            gradients.append(Gradient(sample, counted.count(batch) if counted else examples))
+        elif shard.share.fraction == 1:  # Only a lone site can use the fused kernels.
+            objective.descend(batch, optimizer)
+        else:
+            optimizer.step(objective.gradient(batch)[1])
+        if not objective.weights.is_cpu:
+            torch.accelerator.synchronize(objective.weights.device)
+        request = requests.send(Outcome(gradients, time.perf_counter() - began))

@@ -1,0 +1,105 @@
+"""The findings that a checked command hands to `anabranch check`, and its progress until then."""
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from anabranch.utils.files import write_json
+from anabranch.utils.hosted_site import HostedSite
+
+Verdict = Literal["same", "hidden", "different", "unchecked"]
+
+_REPORT = "report.json"
+_PROGRESS = "progress.json"
+
+
+@dataclass(frozen=True)
+class CheckedJob:
+    """The facts about a job on which its speed among sites depends.
+
+    Attributes:
+        weights: The number of trained weights.
+        steps: The length of the job, or 0 if it names none.
+        optimizer: The nearest of Anabranch's optimizers, as `auto` would name it.
+        processes: The number of the command's processes.
+        is_on_cpu: Whether it trains without a GPU.
+        may_be_exact: Whether its loop can take exact steps.
+        must_be_exact: Whether it can take no others.
+        strategy: The strategy that the program itself names, unless that is `auto`.
+    """
+
+    weights: int = 0
+    steps: int = 0
+    optimizer: str = ""
+    processes: int = 1
+    is_on_cpu: bool = True
+    may_be_exact: bool = True
+    must_be_exact: bool = False
+    strategy: str = ""
+
+
+@dataclass(frozen=True)
+class TimedShare:
+    """The `seconds` of a step at the busiest of that many equal `machines`, of which `sites` get any examples."""
+
+    machines: int
+    sites: int
+    seconds: float
+
+
+@dataclass(frozen=True)
+class CheckReport:
+    """The result of a check. Its figures are relative to the norm of the whole batches' gradients.
+
+    Attributes:
+        verdict: Whether the parts of a batch give its gradient. The recipe's randomness may have "hidden" that.
+        cause: The likely cause of a difference, or the reason why nothing could be compared.
+        remedy: What to do about that.
+        batches: The number of compared batches.
+        difference: The distance between their gradients and those of their parts.
+        noise: The distance between two gradients of the whole batches.
+        limit: The largest difference that would have passed.
+        has_dropout: Whether dropout had to be turned off.
+        has_batch_norm: Whether batch statistics had to be held fixed.
+        job: The facts about the job.
+        shares: The times of the steps, beginning with the whole batch. There are none unless they were asked for.
+    """
+
+    verdict: Verdict
+    cause: str = ""
+    remedy: str = ""
+    batches: int = 0
+    difference: float | None = None
+    noise: float | None = None
+    limit: float | None = None
+    has_dropout: bool = False
+    has_batch_norm: bool = False
+    job: CheckedJob = field(default_factory=CheckedJob)
+    shares: tuple[TimedShare, ...] = ()
+
+    def write(self, hosted: HostedSite) -> None:
+        """Leave this report for the launcher, in place of any earlier one."""
+        write_json(Path(hosted.receipts, _REPORT), asdict(self))
+
+    @classmethod
+    def read(cls, hosted: HostedSite) -> "CheckReport | None":
+        """Return the last report of the command, if it has left any."""
+        with suppress(FileNotFoundError):
+            content = json.loads(Path(hosted.receipts, _REPORT).read_bytes())
+            shares = tuple(TimedShare(**each) for each in content["shares"])
+            return cls(**content | {"job": CheckedJob(**content["job"]), "shares": shares})
+        return None
+
+
+def write_progress(hosted: HostedSite, text: str) -> None:
+    """Tell the launcher what the check is doing."""
+    write_json(Path(hosted.receipts, _PROGRESS), text)
+
+
+def read_progress(hosted: HostedSite) -> str:
+    """Return the last text of `write_progress`, or ""."""
+    with suppress(OSError, ValueError):
+        return str(json.loads(Path(hosted.receipts, _PROGRESS).read_bytes()))
+    return ""

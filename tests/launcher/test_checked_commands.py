@@ -1,0 +1,156 @@
+"""`anabranch check`, and the check with which `host` begins a new job."""
+
+import json
+import sys
+
+import pytest
+from launched import HERE, LOOPBACK, PYTHON, make_starter
+
+from anabranch.launcher.check import run_check
+
+pytestmark = pytest.mark.processes
+
+LOOP = (PYTHON, str(HERE / "checked_loops.py"))
+TRAINER = (PYTHON, str(HERE / "checked_trainers.py"))
+TRAIN = (PYTHON, "-m", "anabranch", "train")
+
+
+@pytest.fixture
+def start(request, tmp_path):
+    return make_starter(request, tmp_path)
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+
+    def run(*words):
+        report = run_check(words, times_steps=True, allows_other_steps=False)
+        assert not list(tmp_path.iterdir())
+        return report
+
+    return run
+
+
+def name_recipe(recipe):
+    return (*TRAINER, *recipe.split()) if " " in recipe else (*LOOP, recipe)
+
+
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        *("dropout", "batch-norm", "bfloat16", "scaler", "accumulation", "counted-steps", "class-weights", "sum"),
+        *("named-positives", "averaged-clipping", "gan", "prefetch", "statistics", "workers", "listed-rates"),
+        *("transformers mean 1", "transformers mean 3", "transformers negatives 2", "lightning mean 2"),
+        "transformers rewritten 2",
+    ],
+)
+def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
+    report = check(*name_recipe(recipe))
+    assert report.verdict == "same", report
+    assert report.difference < (0.1 if recipe in ("bfloat16", "scaler") else 1e-5)
+    assert report.has_dropout == (recipe == "dropout" or " " in recipe)
+    assert report.has_batch_norm == (recipe == "batch-norm")
+    assert [each.machines for each in report.shares] == [1, 2, 4]
+    assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "advice"),
+    [
+        ("negatives", "in-batch negatives"),
+        ("positives", "average_gradients(tokens=n)"),
+        ("dice", "compares the examples"),
+        ("clipping", "Call replica.average_gradients() before"),
+        ("fixed-divisor", 'loss_reduction="sum"'),
+        ("transformers negatives 1", "Accumulate at least one microbatch"),
+        ("transformers functional 2", "ignores the weight"),
+        ("lightning negatives 1", "in-batch negatives"),
+    ],
+)
+def test_faulty_recipe_is_found_with_its_cause_and_remedy(recipe, advice, check):
+    report = check(*name_recipe(recipe))
+    assert report.verdict == "different", report
+    assert advice in f"{report.cause} {report.remedy}"
+
+
+def test_randomness_of_a_diffusion_loss_raises_no_alarm_and_is_named(start):
+    output = start("check", "--", *LOOP, "diffusion").finish()
+    assert output.startswith("No difference was found, but the recipe's own randomness could hide one.")
+
+
+def test_loop_is_ended_at_a_checkpoint_of_its_own_once_the_verdict_is_known(check):
+    report = check(*LOOP, "checkpoints")
+    assert (report.verdict, report.shares) == ("same", ())
+
+
+def test_program_that_adds_batches_has_nothing_to_compare(check):
+    assert check(*LOOP, "added").verdict == "unchecked"
+
+
+@pytest.mark.parametrize(("recipe", "verdict"), [("sum", "same"), ("negatives", "different")])
+def test_site_of_two_processes_is_checked(recipe, verdict, check):
+    torchrun = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
+    report = check(PYTHON, *torchrun, LOOP[1], recipe)
+    assert (report.verdict, report.job.processes) == (verdict, 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "verdict"), [("--model mlp --out run --accumulate 2", "same"), ("--model dbn", "hidden")]
+)
+def test_train_is_checked_without_a_run_directory(options, verdict, check):
+    report = check(*TRAIN, *options.split())
+    assert report.verdict == verdict
+    assert report.job.steps > 10
+    assert len(report.shares) == 3
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="uses sh")
+def test_shell_does_not_go_on_after_the_checked_program(check):
+    assert check("sh", "-c", f"{' '.join(LOOP)} sum && touch uploaded").verdict == "same"
+
+
+def test_answer_fits_on_one_screen_with_the_verdict_first(start):
+    lines = start("check", "--", *LOOP, "batch-norm").finish().splitlines()
+    assert lines[0] == "The result would be the same on several machines."
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    assert "Batch norm's statistics were fixed" in " ".join(lines)
+    assert sum(line.startswith(("local network, 1 Gbit/s", "home connection, 20 Mbit/s")) for line in lines) == 2
+
+
+def test_json_has_the_figures_for_the_given_link_and_a_difference_sets_the_exit_code(start):
+    run = start("check", "--json", "--upload", "8Mbit/s", "--latency", "10ms", "--", *LOOP, "negatives")
+    figures = json.loads(run.finish(1))
+    assert figures["difference"] > figures["limit"]
+    assert figures["job"]["weights"] == 552
+    assert [(x["machines"], x["bytes_per_second"], x["latency"]) for x in figures["predictions"]] == [
+        (2, 1e6, 0.01),
+        (4, 1e6, 0.01),
+    ]
+
+
+def test_command_that_fails_on_a_part_shows_its_error(start):
+    output = start("check", "--", *LOOP, "fixed-shape").finish(1)
+    assert "while the check was taking a first step" in output
+    assert "shape '[16, 8]' is invalid" in output
+
+
+def test_host_stops_with_a_finding_unless_it_is_told_to_go_on(start):
+    run = start("host", *LOOPBACK, "--", *LOOP, "negatives")
+    output = run.finish(1)
+    assert "in-batch negatives" in output
+    assert "To train all the same, pass --no-check." in output
+    assert not (run.folder / "weights.txt").exists()
+    assert "would differ" not in start("host", "--no-check", *LOOPBACK, "--", *LOOP, "negatives").finish()
+    assert (run.folder / "weights.txt").exists()
+
+
+@pytest.mark.parametrize("recipe", ["counted-steps", pytest.param("transformers mean 1", marks=pytest.mark.full_only)])
+def test_job_gives_the_same_weights_after_its_check(recipe, start):
+    runs = [
+        start("host", flag, *LOOPBACK, "--", *name_recipe(recipe), place=flag) for flag in ("--check", "--no-check")
+    ]
+    assert ["would be the same" in run.finish() for run in runs] == [True, False]
+    assert len({(run.folder / "weights.txt").read_text() for run in runs}) == 1
