@@ -50,6 +50,24 @@ def test_killed_windows_site_returns_with_the_same_command_and_ends_with_the_wei
     assert len({run.read_summary()["weights_sha256"] for run in runs}) == 1
 
 
+def test_windows_site_joins_a_script_of_two_files_with_the_token_alone(tmp_path, request):
+    host_folder, friend_folder = tmp_path / "host", tmp_path / "friend"
+    (host_folder / "code").mkdir(parents=True)
+    friend_folder.mkdir()
+    shutil.copy(Path(__file__).parents[1] / "launcher/hosted_loop.py", host_folder / "code")
+    (host_folder / "main.py").write_text("import runpy; runpy.run_path('code/hosted_loop.py')")
+    options = ["--listen", "127.0.0.1:0", "--start-sites", "2", "--send", "code"]
+    command = [sys.executable, "-m", "anabranch", "host", *options, "--", sys.executable, "main.py"]
+    host = subprocess.Popen(command, cwd=host_folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+    request.addfinalizer(host.communicate)
+    request.addfinalizer(host.kill)
+    command = [WINDOWS, "-m", "anabranch", "join", host.stdout.readline().split()[2], "--yes"]
+    subprocess.run(command, cwd=friend_folder, stdin=subprocess.DEVNULL, timeout=scale_timeout(200), check=True)
+    assert host.wait(scale_timeout(60)) == 0
+    first, second = (json.loads(path.read_text()) for path in tmp_path.rglob("result-*.json"))
+    assert first["weights"] == second["weights"]
+
+
 def test_windows_hosts_a_script_that_linux_joins_and_kills_its_processes_when_it_is_killed(tmp_path, request):
     def start(python, *arguments):
         process = subprocess.Popen(

@@ -39,8 +39,8 @@ class Run:
         assert self.output.count(text) >= count, self.output[-3000:]
 
     def read_token(self):
-        self.await_text(" -- ")
-        return re.search(r"anabranch join (\S+) -- ", self.output)[1]
+        self.await_text("  anabranch join ")
+        return re.search(r"  anabranch join (\S+)\n", self.output)[1]
 
     def finish(self, code=0):
         """Wait for the exit `code`, and return the output."""

@@ -29,7 +29,8 @@ from anabranch.cli.diagnostics.inspection import (
 )
 from anabranch.cli.diagnostics.selftest import run_self_test
 from anabranch.errors import UsageError
-from anabranch.sites.transport.relay.tokens import find_token_address, is_token_file
+from anabranch.sites.transport.relay.reaching import find_token_address
+from anabranch.sites.transport.relay.tokens import is_token_file
 from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import escape_unprintable

@@ -33,6 +33,7 @@ from anabranch.objectives.evaluation.regression import evaluate_regressor
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
 from anabranch.training.report_assets import annotate_mistakes
+from anabranch.training.summary import SCORE_DOUBT
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import (
@@ -43,7 +44,7 @@ from anabranch.utils.formatting import (
     format_regression_metrics,
     wrap_lines,
 )
-from anabranch.utils.notices import reporting_replaced
+from anabranch.utils.notices import notice, reporting_replaced
 from anabranch.utils.output import print_line
 from anabranch.utils.tables import format_table
 
@@ -238,6 +239,8 @@ def _print_results(
         print_line(f"written to {path}")
     for line in lines:
         print_line(line)
+    if options.data is None and (doubt := (trained.folder.read_summary() or {}).get(SCORE_DOUBT)):
+        notice(doubt)
 
 
 def _evaluate_text(options: Arguments, trained: TrainedRun) -> tuple[str, list[str], dict[str, Any]]:

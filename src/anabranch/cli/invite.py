@@ -43,13 +43,14 @@ def main(arguments: Sequence[str]) -> int:
     check_name(options.name)
     address = None if options.address is None else check_address(options.address)
     keys = find_keys(options.keys)
-    if options.keys is None and (job := JobFolder.find_newest()):
-        address = address or job.read().invited_address
+    job = JobFolder.find_newest() if options.keys is None else None
     if keys.prepare():
         notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
     if any(each.name == options.name for each in keys.list_invitations()):
         notice(f"{options.name} already has a token, which stays valid. `anabranch revoke` ends all tokens of a name.")
     token = dataclasses.replace(keys.invite(options.name, is_read_only=options.read_only), address=address)
+    if job and (place := address or job.read().invited_address):
+        token = token.with_hosts(place)
     make_file_private(sys.stdout)
     try:
         sys.stdout.write(f"{token.reveal()}\n")

@@ -1,11 +1,17 @@
 """`anabranch join`: train as a further site of a job, with a command of the user or with `train`."""
 
 from collections.abc import Sequence
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING
 
 from anabranch.cli.command_split import has_command, split_command
 from anabranch.errors import UsageError
-from anabranch.launcher.join import JoinOptions, join_job, keep_token
+from anabranch.launcher.join import JoinOptions, join_job, join_offered_job, keep_token, read_hosted_token
 from anabranch.utils.command_options import parse_plain_options
+
+if TYPE_CHECKING:
+    from anabranch.training.config.arguments import TrainArguments
 
 COMMAND_DESCRIPTION = """\
 The command waits for the job, and adopts its strategy. It may be any that `anabranch host` takes. The token is kept in
@@ -17,8 +23,9 @@ same command resumes it. By default it uses a GPU if there is one, writes to run
 shards the model over the processes of torchrun. It takes the options of `anabranch train`, such as --out for another
 directory, or --model if the job's is a local folder or your own code.
 
-With a command after two dashes, it runs that as the site instead. For the options of that form, run
-`anabranch join --help --`.
+With only a token from `anabranch host`, it fetches that job's command and files. It asks before it runs anything but
+`anabranch train` on data, unless it gets --yes. With a command after two dashes, it runs that as the site. For the
+options of these forms, run `anabranch join --help --`.
 """
 
 
@@ -27,17 +34,51 @@ def main(arguments: Sequence[str]) -> int:
     has_token = bool(arguments) and not arguments[0].startswith("-")
     others = arguments[1:] if has_token else arguments
     if not has_token and "--help" not in split_command(others)[0]:
-        raise UsageError("`anabranch join` needs the token's file first, as in: anabranch join west.token book.txt")
+        raise UsageError("`anabranch join` needs the token or its file first, as in: anabranch join west.token")
     if has_command("join", arguments):
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
         return join_job(arguments[0], options, command)
-    # The launcher needs none of these, which import torch.
-    from anabranch.cli import train
-    from anabranch.cli.site_arguments import list_joining_arguments
-    from anabranch.training.config.arguments import TrainArguments, parse
+    token = None if "--help" in others else read_hosted_token(arguments[0])
+    own, of_train = _split_options(others)
+    if token is None or (of_train and _names_data(of_train)):
+        return _train(others, [*arguments[:1]])
+    options = parse_plain_options(JoinOptions, own, "anabranch join", DESCRIPTION)
+    restart = ["--overwrite"] if options.new else []
+    return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
+
+
+def _split_options(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return those of the `arguments` that the launcher reads, and those of `anabranch train`."""
+    own = list[str]()
+    others = list[str]()
+    for before, word in pairwise(["", *arguments]):
+        is_own = before == "--join" or word.partition("=")[0] in ("--join", "--yes", "--new", "--allow-other-steps")
+        (own if is_own else others).append(word)
+    return own, others
+
+
+def _parse(arguments: Sequence[str]) -> "TrainArguments":
+    """Parse the options of `anabranch train`, and report a mistake under this command's name."""
+    from anabranch.training.config.arguments import TrainArguments, parse  # The launcher needs no torch.
     from anabranch.training.config.schema import Config
 
-    # A mistake in the options is reported under this command's name.
-    parse(others, "anabranch join", DESCRIPTION, TrainArguments, Config().with_options(device="auto"))
-    return train.main([*others, *list_joining_arguments(keep_token(arguments[0]), others)])
+    return parse(arguments, "anabranch join", DESCRIPTION, TrainArguments, Config().with_options(device="auto"))
+
+
+def _names_data(arguments: Sequence[str]) -> bool:
+    from anabranch.data.formats.catalogue import DEFAULT_DATASET
+    from anabranch.training.config.arguments import as_config, list_flags
+
+    is_named = as_config(_parse(arguments)).data.data != DEFAULT_DATASET or DEFAULT_DATASET in arguments
+    return is_named or bool({"data", "config", "resume"} & list_flags(arguments))
+
+
+def _train(arguments: Sequence[str], job: Sequence[str]) -> int:
+    """Train as a site with the user's `arguments`. `job` has the token, and then any arguments from its host."""
+    from anabranch.cli import train
+    from anabranch.cli.site_arguments import list_joining_arguments
+
+    arguments = [*job[1:], *arguments]
+    _parse(arguments)
+    return train.main([*arguments, *list_joining_arguments(keep_token(job[0]), arguments)])

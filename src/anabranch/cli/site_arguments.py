@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.sites import check_same_coordinator, read_token
+from anabranch.sites import check_same_coordinator, choose_address, read_token
 from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options, parse
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.utils.hosted_site import HostedSite, process
@@ -21,12 +21,13 @@ def list_joining_arguments(token_file: str, arguments: Sequence[str]) -> list[st
     token = read_token(token_file=token_file)
     assert token is not None
     passed = list_flags(arguments)
-    if token.address is None and "join" not in passed:
+    address = None if "join" in passed else choose_address(token)
+    if address is None and "join" not in passed:
         raise UsageError(
             f"The token in {token_file} has no address. Add --join https://HOST:PORT, or ask for a token from "
             "`anabranch invite` with --address."
         )
-    added = [*_list_site_arguments(token_file, token.address, passed), "--wait-for-job"]
+    added = [*_list_site_arguments(token_file, address, passed), "--wait-for-job"]
     if not passed & {"out", "resume"}:
         name = FORBIDDEN_IN_FILE_NAMES.sub("-", token.name.replace("/", "-of-")).strip(".") or "site"
         added.append(f"--out={Path('runs', name)}")
@@ -61,7 +62,12 @@ def prepare_check(
     """Return the `arguments` and `options` of a new run that trains as a first site would, but meets no other."""
     passed = list_flags(arguments) | list_named_options(arguments, options)
     stored = [] if options.resume is None else [f"--config={RunDirectory(split_run_step(options.resume)[0]).config}"]
-    completed = [*stored, *arguments, *_list_machine_arguments(passed), f"--out={hosted.move_output('run')}"]
+    completed = [
+        *stored,
+        *arguments,
+        *_list_machine_arguments(passed),
+        f"--out={hosted.move_output(options.run.out or 'runs')}",
+    ]
     options = parse(completed, "anabranch train", "", TrainArguments)
     if options.parallel.workers > 1:
         raise UsageError(f"A site is one worker, but the command has {options.parallel.workers}. Remove --workers.")

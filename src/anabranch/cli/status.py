@@ -24,7 +24,8 @@ from anabranch.sites.monitoring.monitor import (
     list_options,
     tabulate_sites,
 )
-from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, find_token_address, is_token_file
+from anabranch.sites.transport.relay.reaching import find_token_address
+from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, is_token_file
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_lines

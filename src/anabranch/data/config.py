@@ -50,6 +50,8 @@ class Behavior:
         suited_outer_settings: Choose the outer settings of a language model's DiLoCo for the length of the run.
         binary_two_values: For an RBM or a DBN, map a column or an array with only two values to 0 and 1.
         suited_period: Fit DiLoCo's default period to the length of the run, and its outer momentum to the period.
+        content_order: Split and order a table's rows by their values, so that a sorted copy is the same data.
+        drops_byte_order_mark: Read a text for a language model without the mark that some editors put first.
     """
 
     line_by_line_tables: bool = False
@@ -76,6 +78,8 @@ class Behavior:
     suited_outer_settings: bool = True
     binary_two_values: bool = True
     suited_period: bool = True
+    content_order: bool = True
+    drops_byte_order_mark: bool = True
 
 
 CURRENT = Behavior()

@@ -376,11 +376,14 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
         train = _select(train, labeled_rows)
     if test is None and config.test_fraction is not None:
         choose = None
+        order = None
         if config.behavior.checked_tables and _is_typed_table(parts):
-            from anabranch.data.tables.holdout import choose_test_rows  # imports pandas
+            from anabranch.data.tables.holdout import choose_test_rows, order_by_content  # imports pandas
 
             choose = partial(choose_test_rows, train, parts.columns)
-        train, test = split(train, config.seed, config.test_fraction, choose=choose)
+            if config.behavior.content_order:
+                order = order_by_content(train, parts.categories or {}, config.seed)
+        train, test = split(train, config.seed, config.test_fraction, choose=choose, order=order)
     train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
@@ -515,11 +518,13 @@ def split(
     fraction: float,
     stream: int = _SPLIT_STREAM,
     choose: Callable[[Tensor, int], Tensor] | None = None,
+    order: Tensor | None = None,
 ) -> tuple[Examples, Examples]:
     """Split `examples` at random into a training set and a held-out set, both in the original row order.
 
     The split depends only on `seed`, the RNG `stream` and the sizes, unless `choose` turns the random order and the
-    number of rows into a mask of those to hold out.
+    number of rows into a mask of those to hold out. With that, an `order` replaces the random one, and the training
+    set keeps it.
     """
     held_out_name = "test" if stream == _SPLIT_STREAM else "validation"
     if not 0 < fraction < 1:
@@ -537,6 +542,9 @@ def split(
         train = replace(examples, features=examples.features[:first], labels=labels)
         return train, _select(examples, torch.arange(first, n))
     examples = replace(examples, origin=examples.origin or index_origin(n))
+    if choose and order is not None:
+        mask = choose(order, held_out)
+        return _select(examples, order[~mask[order]]), _select(examples, mask.nonzero().view(-1))
     order = torch.randperm(n, generator=generator(stream, seed))
     if choose:
         mask = choose(order, held_out)

@@ -108,7 +108,7 @@ def load(
             with the current rules, with robust scaling, and as a regression if the values suggest one.
         header: Whether a text table has a header row. Default: detected.
         rules: Version of the loading behavior. Without `target`, a table by default gets the inputs that release 0.2
-            gave it. 7 is the version of `train` and `fit`.
+            gave it. 9 is the version of `train` and `fit`.
         dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
         narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.
             Otherwise they are divided by their maximum, like integer arrays passed from Python.

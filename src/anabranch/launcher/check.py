@@ -1,7 +1,5 @@
 """The run of a command for `anabranch check`, and for a new job of `host`."""
 
-import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -10,13 +8,11 @@ from pathlib import Path
 
 from anabranch import __version__
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
-from anabranch.launcher.lines import read_last_lines, say, show_last_lines
+from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
 from anabranch.utils.check_report import CheckReport, read_progress
-from anabranch.utils.formatting import escape_unprintable
 from anabranch.utils.hosted_site import HostedSite
 
 _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
-_LOGGED_SECONDS = 30.0
 
 
 class CheckFailed(Exception):
@@ -51,9 +47,10 @@ def run_check(
         command = undo.enter_context(closing(Command(words, hosted, {**_QUIET, **(environment or {})}, output)))
         hosted = command.hosted
         signals.add(command)
-        with closing(_Progress()) as progress:
+        with closing(ProgressLine()) as progress:
             while (code := command.poll()) is None and not hosted.has_receipt("checked"):
-                progress.show(read_progress(hosted) or " ".join(["starting.", *read_last_lines(log, 1)]))
+                doing = read_progress(hosted) or " ".join(["starting.", *read_last_lines(log, 1)])
+                progress.show(f"Checking, {progress.seconds:.0f} s: {doing}")
                 time.sleep(TICK_SECONDS)
         report = CheckReport.read(hosted)
         command.stop()
@@ -106,27 +103,3 @@ def _describe_silenced(report: CheckReport) -> str:
 
 def _format_fraction(fraction: float) -> str:
     return f"{fraction:.0%}" if fraction >= 0.1 else f"{max(fraction, 1e-4):.{1 if fraction >= 0.001 else 2}%}"
-
-
-class _Progress:
-    """One line that a terminal keeps up to date. Any other stream gets a line now and then."""
-
-    def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
-        self._began = time.monotonic()
-        self._logged = self._began
-        self._width = 0
-
-    def show(self, text: str) -> None:
-        now = time.monotonic()
-        line = escape_unprintable(f"Checking, {now - self._began:.0f} s: {text}")
-        if self._is_terminal:
-            self._width = shutil.get_terminal_size().columns - 1
-            print(f"\r{line[: self._width]:{self._width}}", end="", file=sys.stderr, flush=True)
-        elif now - self._logged > _LOGGED_SECONDS:
-            self._logged = now
-            say(line)
-
-    def close(self) -> None:
-        if self._width:
-            print(f"\r{'':{self._width}}\r", end="", file=sys.stderr, flush=True)

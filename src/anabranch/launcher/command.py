@@ -110,6 +110,7 @@ class Command:
         hosted: The site, without its receipts.
         environment: The variables to add to the launcher's.
         log: The file for its output. Default: the launcher's own input and output.
+        folder: Its working folder. Default: the launcher's.
 
     Attributes:
         hosted: The site.
@@ -117,7 +118,12 @@ class Command:
     """
 
     def __init__(
-        self, words: Sequence[str], hosted: HostedSite, environment: Mapping[str, str], log: IO[bytes] | None = None
+        self,
+        words: Sequence[str],
+        hosted: HostedSite,
+        environment: Mapping[str, str],
+        log: IO[bytes] | None = None,
+        folder: Path | None = None,
     ) -> None:
         self.hosted = replace(hosted, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"))
         self._began = time.monotonic()
@@ -131,6 +137,7 @@ class Command:
             self._process = subprocess.Popen(
                 [shutil.which(words[0]) or words[0], *words[1:]],
                 env={**os.environ, **environment, "PYTHONPATH": paths, HOSTED: self.hosted.text},
+                cwd=folder,
                 stdin=subprocess.DEVNULL if log else None,
                 stdout=log,
                 stderr=log,

@@ -25,6 +25,7 @@ from anabranch.utils.platforms import list_own_addresses, raise_open_file_limit
 
 LOOPBACK = "127.0.0.1"
 _TRIED_PORTS = 20
+_MAX_HOSTS = 7  # beside loopback
 
 
 def is_loopback(host: str) -> bool:
@@ -63,10 +64,12 @@ class HostCoordinator:
             listener = undo.enter_context(_open_port(record.listen or (f"{LOOPBACK}:0" if is_private else None)))
             host, port = listener.getsockname()[:2]
             self._folder.keys.prepare()
-            self._server = undo.enter_context(closing(RelayServer(listener, self._folder.keys)))
+            self._server = undo.enter_context(
+                closing(RelayServer(listener, self._folder.keys, self._folder.read_shared))
+            )
             self._undo.enter_context(undo.pop_all())
-        shown = _find_own_host() if ip_address(host).is_unspecified else host
-        invited = record.address or normalize_relay_address(f"{format_host(shown)}:{port}")
+        hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]
+        invited = record.address or f"{','.join(map(format_host, hosts))}:{port}"
         return replace(record, listen=f"{format_host(host)}:{port}", invited_address=invited)
 
     def take_over(self, record: JobRecord) -> None:
@@ -87,13 +90,16 @@ class HostCoordinator:
         return status, lines
 
     def issue_token(self, name: str, address: str, path: Path) -> Token | None:
-        """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked."""
+        """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked.
+
+        The address may have several hosts, as in HOST,HOST:PORT.
+        """
         keys = self._folder.keys
         token = read_token(token_file=str(path)) if path.is_file() else keys.invite(name)
         assert token is not None
         if keys.was_revoked(token.secret):
             return None
-        token = replace(token, address=address)
+        token = token.with_hosts(address)
         save_token(token, path)
         return token
 
@@ -106,20 +112,30 @@ def find_local_address(record: JobRecord) -> str:
     """Return the address at which the sites on this machine reach the coordinator of `record`."""
     host, port = parse_relay_address(f"https://{record.listen}")
     if ip_address(host).is_unspecified:
-        host = "::1" if ":" in host else LOOPBACK
+        host = "::1" if ":" in host and not socket.has_dualstack_ipv6() else LOOPBACK
     return normalize_relay_address(f"{format_host(host)}:{port}")
+
+
+def find_everywhere() -> str:
+    """Return the address that stands for all of this machine's, with those of IPv6 if it has any."""
+    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
 def _open_port(address: str | None) -> socket.socket:
     if address:
-        return listen(address)
+        return listen(address, is_dual=True)
     for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIED_PORTS):
         with suppress(UsageError):
-            return listen(f"0.0.0.0:{port}")
+            return listen(f"{find_everywhere()}:{port}", is_dual=True)
     return listen("0.0.0.0:0")
 
 
-def _find_own_host() -> str:
-    addresses = (ip_address(each.partition("%")[0]) for each in list_own_addresses())
-    usable = (each for each in addresses if each.version == 4 and not (each.is_loopback or each.is_link_local))
-    return str(next(usable, LOOPBACK))
+def _list_own_hosts(*, has_ipv6: bool) -> list[str]:
+    """Return the addresses of this machine's interfaces for a token. Loopback is last, and serves a tunnel."""
+    addresses = dict.fromkeys(ip_address(each.partition("%")[0]) for each in list_own_addresses())
+    usable = [each for each in addresses if not (each.is_loopback or each.is_link_local)]
+    of_ipv4 = [each for each in usable if each.version == 4]
+    # An interface may have many temporary addresses in one network.
+    of_ipv6 = {each.packed[:8]: each for each in usable if each.version == 6 and has_ipv6}
+    chosen = [*of_ipv4[: _MAX_HOSTS - min(len(of_ipv6), _MAX_HOSTS // 2)], *of_ipv6.values()][:_MAX_HOSTS]
+    return [*map(str, chosen), LOOPBACK]

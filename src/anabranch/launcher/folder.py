@@ -2,6 +2,7 @@
 
 .anabranch/job-N/job.json           the command of `host`, its options and how far it has come
 .anabranch/job-N/keys/              the coordinator's keys
+.anabranch/job-N/offer.json         the command and the files that further sites get
 .anabranch/job-N/coordinator.log
 .anabranch/job-N/invited/NAME.token the tokens that `host` prints
 .anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
@@ -12,14 +13,14 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
 from anabranch import __version__
 from anabranch.errors import UsageError
-from anabranch.sites import KeyFolder, Token
+from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.platforms import delete_file, rename, try_lock
@@ -28,7 +29,7 @@ ROOT = Path(".anabranch")
 HOST = "host"
 """The name of the first site."""
 
-_FORMAT = 1  # of job.json
+_FORMAT = 1  # of job.json and offer.json
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -42,11 +43,12 @@ class JobRecord:
         state: "begun" after the job's first round, and "finished" once the command has succeeded.
         address: The value of --address, if there was one.
         listen: Where the coordinator listens, if that must stay the same for the tokens to work.
-        invited_address: The address in the printed tokens.
+        invited_address: The address in the printed tokens, which may have several hosts, as in HOST,HOST:PORT.
         token_file: The token for a coordinator that runs elsewhere.
         strategy: The value of --strategy.
         split_batches: Whether the job divides its batches.
         run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
+        sends_nothing: Whether further sites get only the command.
     """
 
     command: list[str] = field(default_factory=list)
@@ -58,6 +60,7 @@ class JobRecord:
     strategy: str | None = None
     split_batches: bool = True
     run_name: str | None = None
+    sends_nothing: bool = False
 
 
 @dataclass(frozen=True)
@@ -76,6 +79,11 @@ class SiteFolder:
     def token_file(self) -> Path:
         """The site's private copy of its token."""
         return self.path / "site.token"
+
+    @property
+    def files(self) -> Path:
+        """The visible folder to which the site fetches its job's files."""
+        return Path(f"job-{self.path.name}")
 
     def describe(self, run_name: str, **options: Any) -> HostedSite:
         """Return the site as its command sees it. `options` are further fields of `HostedSite`."""
@@ -121,6 +129,19 @@ class JobFolder:
     def keys(self) -> KeyFolder:
         """The keys of its coordinator."""
         return KeyFolder(self.path / "keys")
+
+    def read_shared(self) -> SharedFiles | None:
+        """Return what its coordinator offers to further sites, if anything."""
+        with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
+            content = json.loads((self.path / "offer.json").read_bytes())
+            if content["format"] == _FORMAT:
+                return SharedFiles(Offer.parse(content["offer"]), Path.cwd().resolve(), content["stamps"])
+        return None
+
+    def write_shared(self, shared: SharedFiles) -> None:
+        """Replace what its coordinator offers."""
+        _make_private_folder(self.path)
+        write_json(self.path / "offer.json", {"format": _FORMAT, "offer": shared.offer.text, "stamps": shared.stamps})
 
     def get_site(self, name: str = HOST) -> SiteFolder:
         """Return the folder of its site `name` on this machine."""

@@ -5,6 +5,7 @@ import itertools
 import os
 import signal
 import socket
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -18,6 +19,7 @@ from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_com
 from anabranch.launcher.coordinator import (
     LOOPBACK,
     HostCoordinator,
+    find_everywhere,
     find_listening_address,
     find_local_address,
     is_loopback,
@@ -25,7 +27,8 @@ from anabranch.launcher.coordinator import (
 from anabranch.launcher.folder import HOST, JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
-from anabranch.sites import check_address, parse_relay_address
+from anabranch.launcher.sending import check_sent, choose_files, format_files
+from anabranch.sites import check_address, choose_address, normalize_relay_address, parse_relay_address
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
@@ -48,9 +51,13 @@ class HostOptions(SiteOptions):
     """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
     address: str | None = plain_option("HOST:PORT")
     """Address at which the other sites reach this machine, which goes into their tokens. The job remembers it.
-    Default: this machine's address in its network, with port 29400 or the next free one."""
+    Default: this machine's own addresses, with port 29400 or the next free one."""
     listen: str | None = plain_option("[HOST:]PORT")
     """Where to listen, if a router or a tunnel forwards --address to another port. The job remembers it."""
+    send: tuple[str, ...] | None = plain_option("PATH")
+    """A file or folder to send to the other sites, beside those that the command names. It may be repeated."""
+    send_nothing: bool = False
+    """Send the other sites only the command, as for private data. The job remembers it."""
     token_file: str | None = plain_option("FILE")
     """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
     strategy: str | None = plain_option("NAME")
@@ -75,24 +82,40 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         lock.enter_context(folder.get_site().locked())
         record = _add_options(record, options)
         is_due = record.state == "new" and record.split_batches and options.check is not False
-        if is_due and (code := _check_new_job(options, command)):
+        code, outputs = _check_new_job(options, command) if is_due else (0, ())
+        if code:
             return code
+        if not (record.token_file or options.try_sites):
+            _offer_files(folder, record, options, outputs)
         return _Host(options, folder, record, undo).run(lock)
 
 
-def _check_new_job(options: HostOptions, command: Sequence[str]) -> int:
-    """Check `command`, and return 0 if its job may begin, or else the launcher's exit code."""
+def _check_new_job(options: HostOptions, command: Sequence[str]) -> tuple[int, Sequence[str]]:
+    """Check `command`. Return 0 if its job may begin or else the launcher's exit code, and its output folders."""
     say("Checking that several machines would give this job's result. --no-check skips that.")
     try:
         report = run_check(command, times_steps=False, allows_other_steps=options.allow_other_steps)
     except CheckFailed as failure:
         if not failure.is_stopped:
             say("The job has not begun. If the command fails only in the check, pass --no-check.")
-        return failure.code
+        return failure.code, ()
     say(" ".join(describe_result(report)))
     if report.verdict == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
-    return int(report.verdict == "different")
+    return int(report.verdict == "different"), report.outputs
+
+
+def _offer_files(folder: JobFolder, record: JobRecord, options: HostOptions, outputs: Sequence[str]) -> None:
+    """Let the coordinator of the job in `folder` offer its command and its files, and list those."""
+    earlier = folder.read_shared() if record.state == "begun" else None
+    shared = choose_files(record.command, options.send or (), earlier, outputs, sends_nothing=record.sends_nothing)
+    folder.write_shared(shared)
+    if not shared.offer.files:
+        say("Further sites get the command, but no files.")
+        return
+    more = "" if shared.offer.data_arguments else " --send PATH adds any that a script or a configuration needs."
+    say(f"Further sites get the command and these files.{more}")
+    print(*format_files(shared.offer.files), sep="\n", file=sys.stderr)
 
 
 def _check_options(options: HostOptions) -> None:
@@ -101,14 +124,16 @@ def _check_options(options: HostOptions) -> None:
             raise UsageError(f"--{name.replace('_', '-')} must be from {least} to {_MAX_SITES}, but is {value}.")
     conflicts = {
         "new": ("resume",),
-        "token_file": ("address", "listen", "invite", "try_sites"),
-        "try_sites": ("invite",),
+        "token_file": ("address", "listen", "invite", "try_sites", "send"),
+        "try_sites": ("invite", "send"),
+        "send_nothing": ("send",),
     }
     for name, others in conflicts.items():
         for other in others:
             if getattr(options, name) and getattr(options, other):
                 flags = [f"--{each.replace('_', '-')}" for each in (name, other)]
                 raise UsageError(f"{flags[0]} cannot be combined with {flags[1]}. Remove one of them.")
+    check_sent(options.send or ())
     if options.try_sites and (options.start_sites or 0) > options.try_sites:
         raise UsageError(f"--start-sites waits for more than the {options.try_sites} sites of --try-sites. Lower it.")
 
@@ -122,8 +147,8 @@ def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, Jo
             raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
         return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
     if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
-        addresses = {name: getattr(record, name) for name in ("address", "listen", "invited_address")}
-        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **addresses)
+        kept = {name: getattr(record, name) for name in ("address", "listen", "invited_address", "sends_nothing")}
+        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **kept)
     if record.command != command and not options.resume:
         raise UsageError(
             f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
@@ -157,7 +182,7 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         if address != record.address:
             record = replace(record, address=address, listen=find_listening_address(address))
     if options.listen:
-        host = LOOPBACK if options.try_sites else "0.0.0.0"
+        host = LOOPBACK if options.try_sites else find_everywhere()
         record = replace(record, listen=f"{host}:{options.listen}" if options.listen.isdecimal() else options.listen)
     if options.try_sites and record.listen and not is_loopback(record.listen.rpartition(":")[0] or record.listen):
         if options.listen or options.address:
@@ -167,6 +192,8 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         record = replace(record, token_file=str(Path(options.token_file).resolve()))
     elif options.address or options.listen or options.invite or options.try_sites:  # They ask for a coordinator here.
         record = replace(record, token_file=None)
+    if options.send or options.send_nothing:
+        record = replace(record, sends_nothing=options.send_nothing)
     splits = record.split_batches if options.split_batches is None else options.split_batches
     return replace(record, strategy=options.strategy or record.strategy, split_batches=splits)
 
@@ -199,6 +226,7 @@ class _Host:
             self._start_coordinator(self._coordinator)
         else:
             token = read_addressed_token(str(self._record.token_file))
+            token = token.with_address(str(choose_address(token)))
             check_coordinator(token)
             save_token(token, self._folder.get_site().token_file)
             self._save()
@@ -230,7 +258,9 @@ class _Host:
         self._record = coordinator.start(self._record, is_private=bool(options.try_sites))
         assert self._record.invited_address is not None
         invited = self._record.invited_address
-        self._local_address = find_local_address(self._record) if self._record.listen else invited
+        self._local_address = (
+            find_local_address(self._record) if self._record.listen else normalize_relay_address(invited)
+        )
         self._save(**({"listen": None} if options.try_sites and not has_fixed_port else {}))
         for name in [HOST, *_name_further_sites((options.try_sites or 1) - 1)]:
             if not coordinator.issue_token(name, self._local_address, self._folder.get_site(name).token_file):
@@ -242,14 +272,18 @@ class _Host:
         for name in _name_further_sites(count):
             if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
                 say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
-                print_line(f"  anabranch join {token.reveal()} -- {format_command(self._record.command)}")
+                print_line(f"  anabranch join {token.reveal()}")
             else:
                 say(f"The token of {name} was revoked. `anabranch invite NAME` prints another.")
-        host, port = parse_relay_address(invited)
-        if count and is_loopback(host):
-            say(f"Only this machine can reach {host}. For others, pass --address HOST:{port}, or forward that port.")
+        names, _, port = invited.removeprefix("https://").rpartition(":")
+        hosts = names.split(",")
+        if count and all(map(is_loopback, hosts)):
+            say(f"Only this machine can reach {names}. For others, pass --address HOST:{port}, or forward that port.")
         elif count and not self._record.address:
-            say(f"The token leads to {host}, port {port}. From another network, sites need --address HOST:PORT.")
+            say(
+                f"The token leads to port {port} of {format_name_list(hosts)}. From another network, sites need "
+                "--address HOST:PORT, a VPN or a tunnel."
+            )
 
     def _describe_trial(self, sites: int) -> None:
         if sites < 2:

@@ -1,23 +1,27 @@
-"""`join TOKEN -- COMMAND`: run a command as a further site of a job."""
+"""`join TOKEN`: run the user's command or the host's as a further site of a job."""
 
 import asyncio
 import os
 import time
-from collections.abc import Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
 
 from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
+from anabranch.launcher.fetching import fetch_command, fetch_data, is_only_data, read_offer
 from anabranch.launcher.folder import SiteFolder, save_token
 from anabranch.launcher.lines import say
 from anabranch.sites import (
     DialError,
+    NoAddressAnswers,
     Relay,
     Token,
+    choose_address,
     fetch_status,
-    normalize_relay_address,
     parse_relay_address,
+    reach_coordinator,
     read_token,
 )
 from anabranch.utils.command_options import plain_option
@@ -37,34 +41,78 @@ class SiteOptions:
 
 @dataclass(frozen=True)
 class JoinOptions(SiteOptions):
-    """Options of `anabranch join TOKEN -- COMMAND`."""
+    """Options of `anabranch join TOKEN`, with or without a command."""
 
     join: str | None = plain_option("HOST:PORT")
     """Address of the coordinator, in place of that in the token."""
+    yes: bool = False
+    """Without COMMAND, run the host's command without asking."""
 
 
 def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) -> int:
     """Run `command` as the site of a token or of its file, and return the launcher's exit code."""
     check_command(command, "anabranch join TOKEN")
     token = read_addressed_token(token_argument, options.join)
-    check_coordinator(token)
     site = SiteFolder.of_token(token)
+    try:
+        token = token.with_address(str(choose_address(token)))
+    except NoAddressAnswers:
+        if not site.token_file.exists():
+            raise
+        token = token.with_address(str(read_addressed_token(str(site.token_file)).address))  # It may return there.
+    check_coordinator(token)
+    with site.locked():
+        return _run_site(site, token, options, command)
+
+
+def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[str]], int], *, needs_data: bool) -> int:
+    """Fetch the job of a `token` from `anabranch host`, run it as a site, and return the launcher's exit code.
+
+    A job that needs only data goes to `train`, with the token's file and the arguments that name those. With
+    `needs_data`, any other is an error.
+    """
+    token = token.with_address(options.join or reach_coordinator(token))
+    relay, offer = read_offer(token)
+    site = SiteFolder.of_token(token)
+    with site.locked():
+        if is_only_data(offer):
+            arguments = fetch_data(relay, site, offer)
+            save_token(token, site.token_file)
+            return train([str(site.token_file), *arguments])
+        if needs_data:
+            raise UsageError(
+                "Those options are for a job of `anabranch train` that needs only data, but this job runs a command. "
+                "Remove them, or type a command of your own after two dashes."
+            )
+        command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
+        return _run_site(site, token, options, command, folder)
+
+
+def _run_site(
+    site: SiteFolder, token: Token, options: JoinOptions, command: Sequence[str], fetched: Path | None = None
+) -> int:
+    """Run `command` as the `site` of `token`, in the folder of its files if it has been `fetched`."""
     signals = Signals()
-    with site.locked(), signals.forwarding():
+    with signals.forwarding():
         save_token(token, site.token_file)
         if options.new:
             site.forget_job()
         hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps)
-        with closing(Command(command, hosted, {})) as running:
+        with closing(Command(command, hosted, {}, folder=fetched)) as running:
             signals.add(running)
             while (code := running.poll()) is None:
                 time.sleep(TICK_SECONDS)
             code = running.find_exit_code(code)
             has_joined = running.hosted.has_receipt("joined")
-        if code == 0 and not signals.received:
-            site.forget_job()
-        elif has_joined:
-            say("The job has not finished here. The same command brings this site back.")
+    if code == 0 and not signals.received:
+        site.forget_job()
+        if fetched == site.files:
+            say(f"The job has finished. Its results are in {fetched}.")
+        return code
+    if has_joined:
+        say("The job has not finished here. The same command brings this site back.")
+    if fetched and not signals.received:
+        say("If the command has failed for a missing file or module, the host can add that with --send PATH.")
     return code
 
 
@@ -82,12 +130,20 @@ def keep_token(argument: str) -> str:
     return str(path)
 
 
+def read_hosted_token(argument: str) -> Token | None:
+    """Return the token that `argument` is or names, if it is valid and from `anabranch host`."""
+    with suppress(UsageError):
+        if (token := read_addressed_token(argument)).hosts:
+            return token
+    return None
+
+
 def read_addressed_token(argument: str, address: str | None = None) -> Token:
     """Return the token that `argument` is or names, with `address` in place of its own."""
     token = Token.parse(argument, "The argument") if is_token(argument) else read_token(token_file=argument)
     assert token is not None
     if address:
-        return replace(token, address=normalize_relay_address(address))
+        return token.with_address(address)
     if token.address is None:
         raise UsageError("The token has no address. Ask for one from `anabranch invite` with --address HOST:PORT.")
     return token

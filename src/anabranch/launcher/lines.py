@@ -5,11 +5,13 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.utils.formatting import escape_unprintable
-from anabranch.utils.output import wrap_for_stream
+from anabranch.utils.formatting import escape_unprintable, format_bit_rate, format_bytes, format_time_span
+from anabranch.utils.output import get_terminal_width, wrap_for_stream
 
 _SHOWN_LINES = 15
 _READ_BYTES = 16_384
+_REDRAW_SECONDS = 0.1
+_LOGGED_SECONDS = 20.0
 
 
 def say(message: str, command: str = "") -> None:
@@ -41,3 +43,58 @@ def append_to_log(path: Path, line: str) -> None:
     """Add `line` to the log at `path`, with the time. A full disk is no reason to end a job."""
     with suppress(OSError), path.open("a", encoding="utf-8") as file:
         file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {escape_unprintable(line)}\n")
+
+
+class ProgressLine:
+    """One line that a terminal keeps up to date until `close`. Any other stream gets a line now and then."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._began = time.monotonic()
+        self._shown_at = 0.0
+        self._width = 0
+
+    @property
+    def seconds(self) -> float:
+        """The time since the work began."""
+        return time.monotonic() - self._began
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `show` would print anything."""
+        return self.seconds - self._shown_at > (_REDRAW_SECONDS if self._is_terminal else _LOGGED_SECONDS)
+
+    def show(self, text: str) -> None:
+        """Print `text` if that `is_due`."""
+        if not self.is_due:
+            return
+        self._shown_at = self.seconds
+        if self._is_terminal:
+            self._width = get_terminal_width() - 1
+            print(f"\r{escape_unprintable(text)[: self._width]:{self._width}}", end="", file=sys.stderr, flush=True)
+        else:
+            say(text)
+
+    def close(self) -> None:
+        """Erase the line."""
+        if self._width:
+            print(f"\r{'':{self._width}}\r", end="", file=sys.stderr, flush=True)
+
+
+class ByteProgress(ProgressLine):
+    """The progress of `doing` something with a `total` of bytes."""
+
+    def __init__(self, doing: str, total: int) -> None:
+        super().__init__()
+        self._doing = doing
+        self._total = total
+        self._done = 0
+
+    def count(self, size: int) -> None:
+        """Count `size` further bytes."""
+        self._done += size
+        if self.is_due and self._done:
+            rate = self._done / self.seconds
+            left = format_time_span(max(0, self._total - self._done) / rate)
+            amounts = f"{format_bytes(self._done)} of {format_bytes(self._total)}"
+            self.show(f"{self._doing} {amounts} at {format_bit_rate(rate)}, {left} left")

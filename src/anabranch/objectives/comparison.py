@@ -101,7 +101,7 @@ def compare_parts(
         for seed, batch in enumerate(batches):
             if seed >= _LEAST_BATCHES and agree(time.perf_counter() - began > _ENOUGH_SECONDS):
                 break
-            samples.append(trial.run_whole(batch, seed))
+            samples.append(trial.run_whole(batch, seed) if seed or is_noisy else trial.first)
         batches = batches[: len(samples)]
         wholes = torch.stack(samples)
         if agree(not wholes.isfinite().all(1).any()):
@@ -192,10 +192,13 @@ class _Trial(Generic[B]):
         self._module = module
         self._run_whole = run_whole
         self.sampler = GradientSampler(module)
+        self.first = torch.empty(0, device="cpu")
 
     def measure_noise(self, batch: B) -> float:
-        """Return the distance between the gradients of `batch` under two seeds."""
-        return measure_distance(self.run_whole(batch, 1)[None], self.run_whole(batch, 0)[None])[0]
+        """Return the distance between the gradients of `batch` under two seeds, and keep that of 0 as `first`."""
+        other = self.run_whole(batch, 1)
+        self.first = self.run_whole(batch, 0)
+        return measure_distance(other[None], self.first[None])[0]
 
     def run_whole(self, batch: B, seed: int) -> Tensor:
         self._module.zero_grad(set_to_none=True)

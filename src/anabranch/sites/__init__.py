@@ -85,7 +85,16 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.base import SITE_CONNECTIONS
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
+    from anabranch.sites.transport.relay.files import FileChanged, SharedFiles, fetch_files, fetch_offer
     from anabranch.sites.transport.relay.keys import KeyFolder
+    from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile, find_name_problem, hash_file
+    from anabranch.sites.transport.relay.reaching import (
+        NoAddressAnswers,
+        choose_address,
+        find_token_address,
+        reach_coordinator,
+        resolve_token,
+    )
     from anabranch.sites.transport.relay.server import RelayServer
     from anabranch.sites.transport.relay.tokens import (
         Relay,
@@ -93,13 +102,11 @@ if TYPE_CHECKING:
         check_no_token,
         check_same_coordinator,
         find_relay,
-        find_token_address,
         format_host,
         is_relay_address,
         normalize_relay_address,
         parse_relay_address,
         read_token,
-        resolve_token,
         using_token,
     )
 
@@ -113,6 +120,7 @@ __all__ = [
     "HASH_BITS",
     "LOCAL",
     "MAX_DEFINITION_BYTES",
+    "MAX_FILES",
     "NEW",
     "NO_ITEMS",
     "ORDER_SITE",
@@ -127,6 +135,7 @@ __all__ = [
     "Coordinator",
     "DefinedJob",
     "DialError",
+    "FileChanged",
     "Hooks",
     "JobDefinition",
     "JobLog",
@@ -136,6 +145,9 @@ __all__ = [
     "Mean",
     "Membership",
     "Mesh",
+    "NoAddressAnswers",
+    "Offer",
+    "OfferedFile",
     "Position",
     "ProgressMeter",
     "Property",
@@ -150,6 +162,7 @@ __all__ = [
     "RoundFunction",
     "Route",
     "Scalar",
+    "SharedFiles",
     "SiteHistory",
     "SiteProcesses",
     "SiteSettings",
@@ -162,6 +175,7 @@ __all__ = [
     "check_no_token",
     "check_same_coordinator",
     "check_site_options",
+    "choose_address",
     "choose_beat_seconds",
     "compare_properties",
     "count_work",
@@ -171,8 +185,11 @@ __all__ = [
     "divide_batch",
     "divide_equally",
     "explain_differences",
+    "fetch_files",
+    "fetch_offer",
     "fetch_status",
     "find_coordinator",
+    "find_name_problem",
     "find_place",
     "find_relay",
     "find_token_address",
@@ -182,6 +199,7 @@ __all__ = [
     "get_name",
     "get_size",
     "has_different_data",
+    "hash_file",
     "hash_text",
     "is_neutral_option",
     "is_relay_address",
@@ -194,6 +212,7 @@ __all__ = [
     "parse_choice",
     "parse_relay_address",
     "plan_division",
+    "reach_coordinator",
     "read_gain",
     "read_token",
     "resolve_token",
@@ -235,8 +254,12 @@ export_lazily(
         "sites.transport.relay.dialer": "DialError fetch_status",
         "sites.transport.relay.keys": "KeyFolder",
         "sites.transport.relay.server": "RelayServer",
-        "sites.transport.relay.tokens": "Relay check_no_token find_relay find_token_address is_relay_address "
-        "parse_relay_address resolve_token using_token check_same_coordinator "
+        "sites.transport.relay.reaching": "NoAddressAnswers choose_address find_token_address reach_coordinator "
+        "resolve_token",
+        "sites.transport.relay.offer": "MAX_FILES Offer OfferedFile find_name_problem hash_file",
+        "sites.transport.relay.files": "FileChanged SharedFiles fetch_files fetch_offer",
+        "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
+        "parse_relay_address using_token check_same_coordinator "
         "Token format_host normalize_relay_address read_token",
     },
 )

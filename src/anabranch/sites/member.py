@@ -7,7 +7,7 @@ that only report something.
 import hashlib
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
@@ -625,6 +625,14 @@ class Membership:
         """Return the recipe of a loop's job, as `Polling.agree_on_recipe` does."""
         ask = partial(self.protocol.polling.agree_on_recipe, own, is_settled=is_settled)
         return list(self._ask_in_first_process(ask))
+
+    def exchange_data_marks(self, marks: Sequence[float]) -> dict[str, list[float]]:
+        """Publish the `marks` of the site's data, and return those of the other members by their names."""
+        client = self.protocol.client
+        if client.status.data_marks != list(marks):
+            client.update_status(data_marks=list(marks))
+        others = [site for site in (self.job or Job()).members if get_name(site) != self.name]
+        return {get_name(site): x for site in others if (x := client.get_heartbeat(site).status.data_marks)}
 
     def report_examples(self, count: int) -> None:
         """Publish the size of the site's training data."""

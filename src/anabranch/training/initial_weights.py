@@ -10,6 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from anabranch.data import Preparation
+from anabranch.data.legacy.rules import POSITIONAL_RULES
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.training.checkpoint.format import read_state
@@ -40,6 +41,9 @@ def resolve_source(config: Config) -> Config:
         return config
     folder, source, step = _find_source(config)
     check_has_weights(folder, source, step)
+    is_table = bool((record := folder.read_data_record()) and record.preparation and record.preparation.table)
+    if is_table and config.run.behavior.content_order and not source.run.behavior.content_order:
+        config = config.with_options(rules=POSITIONAL_RULES)  # The new ones would test on rows that it has learned.
     if source.model.description.kind == "dbn":
         return _inherit_stack(config, source)
     if step is not None or is_final_step(folder, step):

@@ -65,6 +65,7 @@ from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
 from anabranch.training.inputs.data import get_fingerprint
+from anabranch.training.joining.comparing import LEAK, DataComparison
 from anabranch.training.joining.describing import (
     REMEDIES,
     describe_options,
@@ -73,7 +74,7 @@ from anabranch.training.joining.describing import (
     describe_settings,
     get_job_value,
 )
-from anabranch.training.joining.examples_hash import hash_training_examples
+from anabranch.training.joining.examples_hash import DataMarks, hash_training_examples
 from anabranch.training.joining.splitting import ADDING, describe_option, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Plan
@@ -82,6 +83,7 @@ from anabranch.training.resume import describe_fresh_start
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.site_phases import JobPhase, PhaseChanged
+from anabranch.training.summary import SCORE_DOUBT
 from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 from anabranch.utils.means import WEIGHT, average_answers
@@ -245,7 +247,7 @@ class SiteRun:
             loop = _PhaseLoop(self._find_place(number), start, has_gradients=not isinstance(self._model, DBN))
             module_state = SiteState(network, membership.processes)
             sites = ElasticGroup(membership, self._steps, module_state, loop, undo, len(task.shard))
-            journal.store_job(partial(_describe_job, sites))
+            journal.store_job(lambda: _describe_job(sites) | self._describe_doubt())
             while received := sites.catch_new_state(
                 partial(self._run_strategy, sites, loop, task, network, base, state)
             ):
@@ -320,6 +322,17 @@ class SiteRun:
     def _examples_hash(self) -> str:
         return hash_training_examples(self.run.dataset)
 
+    @cached_property
+    def _comparison(self) -> DataComparison:
+        marks = DataMarks.measure(self.run.dataset, self._examples_hash)
+        comparison = DataComparison(marks, is_text=self.run.model.is_language_model)
+        if (self.journal.restored_job or {}).get(SCORE_DOUBT):
+            comparison.doubt()
+        return comparison
+
+    def _describe_doubt(self) -> dict[str, str]:
+        return {SCORE_DOUBT: LEAK} if self.ranks.rank == 0 and self._comparison.is_doubted else {}
+
     def _list_embeddings(self, network: nn.Module, shapes: Sequence[torch.Size]) -> list[int]:
         """Return the indices of the embeddings among the parameters with these `shapes`."""
         module = self.replica.get_full_model(network)
@@ -367,6 +380,8 @@ class SiteRun:
         membership = self._open(strategy, module, self._define_job(task, total_steps))
         self.undo.callback(membership.close)
         self._membership = membership
+        if self.ranks.rank == 0:
+            self._comparison.compare(membership)
         membership.rollbacks = (journal.restored_job or {}).get("rollbacks", "")
         uploader = self.run.uploader
         membership.activity.get_saved_times = lambda: (journal.saved_at, uploader.saved_at if uploader else None)
@@ -390,13 +405,13 @@ class SiteRun:
         """Return the summary's entries on the test `results` of all sites. This site's have taken some `seconds`."""
         membership = self._membership
         if not (membership and membership.last and len(membership.last.weights) > 1):
-            return {}
+            return self._describe_doubt()
         local_results = {WEIGHT: len(self.run.dataset.test)} | {name: x for name, x in results.items() if x is not None}
         answers = membership.gather_results(local_results, _RESULT_SECONDS + _SLOWER * seconds)
         finite = {site: {name: x for name, x in each.items() if math.isfinite(x)} for site, each in answers.items()}
         means = {name: x for name, x in average_answers(finite.values()).items() if math.isfinite(x)}
         by_site = {site: {"examples": int(each.pop(WEIGHT, 0))} | each for site, each in finite.items()}
-        return {"site_results": by_site, "mean_over_sites": means} if means else {}
+        return ({"site_results": by_site, "mean_over_sites": means} if means else {}) | self._describe_doubt()
 
     def _find_base(self, task: Task) -> str | torch.Tensor:
         """Return the trained model from which the state of `task` began: its weights, or their stored hash, or ""."""
@@ -546,6 +561,8 @@ class SiteRun:
             self._check_repetition(entry)
             self._check_parts(entry.get("members", ()))
             self._note_decision(entry)
+            if self._membership:
+                self._comparison.compare(self._membership)
             self._show_gain(entry)
             self.journal.record_round(entry)
         if self.folder and self.ranks.rank == 0:

@@ -38,6 +38,9 @@ from anabranch.utils.plain_values import to_plain
 from anabranch.utils.platforms import delete_file
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
+SCORE_DOUBT = "score_doubt"
+"""The key of the sentence that says why the test score may be too good, if there is a reason."""
+
 
 def write_results(
     folder: RunDirectory | None,
@@ -220,6 +223,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         if balance := describe_balance(membership, unit):
             lines += wrap_lines(balance, COLUMNS)
     lines += _format_site_results(summary)
+    lines += wrap_lines(summary.get(SCORE_DOUBT, ""), COLUMNS)
     if likelihood := summary.get("likelihood"):
         lines += [
             *wrap_lines(likelihood["says"], COLUMNS),
@@ -257,10 +261,12 @@ def format_main_result(summary: dict[str, Any]) -> str:
     """Format the run's main result, such as "test error 5.82%". Return "" if the model was not evaluated."""
     split, error = summary.get("measured_on", "test"), summary["test_error"]
     if "regression" in summary:
-        return f"{split} {format_regression_metrics(summary['regression'])}"
-    if error is None and "likelihood" in summary:
-        return format_likelihood_lines(summary["likelihood"])[-1]
-    return _format_loss(summary, "test", split) if error is None else f"{split} error {100 * error:.2f}%"
+        text = f"{split} {format_regression_metrics(summary['regression'])}"
+    elif error is None and "likelihood" in summary:
+        text = format_likelihood_lines(summary["likelihood"])[-1]
+    else:
+        text = _format_loss(summary, "test", split) if error is None else f"{split} error {100 * error:.2f}%"
+    return f"{text} (may be too good)" if text and SCORE_DOUBT in summary else text
 
 
 def _format_loss(summary: dict[str, Any], prefix: str, split: str) -> str:

@@ -65,6 +65,7 @@ class CheckReport:
         has_batch_norm: Whether batch statistics had to be held fixed.
         job: The facts about the job.
         shares: The times of the steps, beginning with the whole batch. There are none unless they were asked for.
+        outputs: The absolute paths of the folders to which the command's trainer would write.
     """
 
     verdict: Verdict
@@ -78,6 +79,7 @@ class CheckReport:
     has_batch_norm: bool = False
     job: CheckedJob = field(default_factory=CheckedJob)
     shares: tuple[TimedShare, ...] = ()
+    outputs: tuple[str, ...] = ()
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""
@@ -89,7 +91,10 @@ class CheckReport:
         with suppress(FileNotFoundError):
             content = json.loads(Path(hosted.receipts, _REPORT).read_bytes())
             shares = tuple(TimedShare(**each) for each in content["shares"])
-            return cls(**content | {"job": CheckedJob(**content["job"]), "shares": shares})
+            return cls(
+                **content
+                | {"job": CheckedJob(**content["job"]), "shares": shares, "outputs": tuple(content["outputs"])}
+            )
         return None
 
 

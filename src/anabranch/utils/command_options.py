@@ -136,14 +136,18 @@ def plain_option(metavar: str, default: Any = None) -> Any:
 
 
 def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, description: str) -> T:
-    """Do what `parse_options` does for a dataclass of texts, integers and switches, none of which is positional."""
+    """Do what `parse_options` does for a dataclass of texts, integers and switches, none of which is positional.
+
+    A tuple of texts takes one from each use of its option.
+    """
     fields = dataclasses.fields(kind)  # type: ignore[arg-type]
     hints = get_type_hints(kind)
+    repeated = {name for name, hint in hints.items() if hint == tuple[str, ...] | None}
     options = [
         CommandOption(
             (field.name,),
             field.name.replace("_", "-"),
-            split_type(hints[field.name]),
+            (str,) if field.name in repeated else split_type(hints[field.name]),
             field.default,
             next(base for base in kind.__mro__ if field.name in inspect.get_annotations(base)),
             _PlainSettings(field.metadata.get("metavar")),
@@ -157,7 +161,7 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
         raise HelpRequest(options, description, None)
     check_positionals(arguments, options, command)
     by_flag = {f"--{option.name}": option for option in options}
-    values: dict[str, object] = {}
+    values: dict[str, Any] = {}
     words = list(arguments)
     while words:
         typed, equals, value = words.pop(0).partition("=")
@@ -165,7 +169,10 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
         option = by_flag.get(flag) or by_flag[flag.replace("no-", "", 1)]
         if bool not in option.members:
             value = value if equals else words.pop(0)
-            values[option.path[0]] = int(value) if int in option.members else value
+            if option.path[0] in repeated:
+                values[option.path[0]] = (*values.get(option.path[0], ()), value)
+            else:
+                values[option.path[0]] = int(value) if int in option.members else value
             continue
         if words and words[0] in SWITCH_VALUES:
             value = words.pop(0)

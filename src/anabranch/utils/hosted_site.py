@@ -83,6 +83,7 @@ class HostedSite:
     def _move_to_receipts(self, folder: Path) -> str:
         if folder.is_relative_to(self.receipts):
             return str(folder)
+        process.outputs.append(str(folder.resolve()))
         for path in (folder.resolve(), *folder.resolve().parents):
             if path in process.made_folders:  # The tool has written there before it made its trainer.
                 with Path(self.receipts, _LEFTOVERS).open("a", encoding="ascii") as file:
@@ -131,6 +132,7 @@ class _Process:
         is_joining: Whether it is inside `spread`.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
         made_folders: The folders that it has created during a check.
+        outputs: The output folders that a check has replaced.
         own_strategy: The strategy that a checked script has named, if any.
     """
 
@@ -138,6 +140,7 @@ class _Process:
     is_joining: bool = False
     open_sites: int = 0
     made_folders: set[Path] = field(default_factory=set)
+    outputs: list[str] = field(default_factory=list)
     own_strategy: str = ""
 
     @property

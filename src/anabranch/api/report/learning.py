@@ -44,6 +44,8 @@ def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
     for run in runs:
         if likelihood := (run.summary or {}).get("likelihood"):
             yield f"{run.name}: {'; '.join(format_likelihood_lines(likelihood))}. {likelihood['says']}"
+        if doubt := (run.summary or {}).get("score_doubt"):
+            yield f"{run.name}: {doubt}"
         for task in run.summary["tasks"] if run.summary else ():
             if task.get("remark"):
                 prefix = task["task"].capitalize() if len(runs) == 1 else f"{run.name}, {task['task']}"

@@ -40,6 +40,7 @@ Run a training command as the first site of a job, and print how others join.
   --try-sites N        try it with N sites on this machine
   --address HOST:PORT  where the other sites reach this machine
   --invite N           number of tokens to print; default: 1
+  --send PATH          send that too; --send-nothing keeps all files here
   --start-sites N      wait for that many sites before the first step
   --strategy NAME      default: auto; allreduce takes only exact steps
   --token-file FILE    use a coordinator that runs elsewhere
@@ -111,17 +112,19 @@ usage: anabranch join TOKEN [-- COMMAND | DATA [OPTIONS]]
 Train as a further site of a job that another starts with `host` or `train`.
 
   TOKEN           a token from `anabranch host` or `invite`, or its file
-  COMMAND         the host's command, which runs here as the site
+                  Alone, it fetches the host's command and files.
+  --yes           run that command without asking
+  COMMAND         a command of your own, which runs here as the site
   DATA            for a job of `train`: this site's text, table or images
   --device NAME   cpu or cuda; default: a GPU if there is one
   --batch-size N  a batch of its own, or a limit if the job splits its batches
-  --backup URL    where this site keeps a copy of its checkpoints
   --out DIR       run directory; default: runs/NAME, with the token's name
   --model NAME    only if the job's model is a local folder or your own code
 
 The site waits for the job, and adopts its options. The same command resumes.
 
 Examples:
+  anabranch join west.token
   anabranch join west.token -- trl sft --config job.yaml
   anabranch join west.token book.txt
   torchrun --nproc-per-node 4 -m anabranch join west.token book.txt

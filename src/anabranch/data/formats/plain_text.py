@@ -1,5 +1,6 @@
 """Reading of text files for language models, as consecutive windows of tokens."""
 
+import codecs
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -113,7 +114,13 @@ class Text:
 
 
 def read_text(
-    name: str, tokenizer: Tokenizer, field: str | None = None, *, raw: bool = False, policy: Policy = "bytes"
+    name: str,
+    tokenizer: Tokenizer,
+    field: str | None = None,
+    *,
+    raw: bool = False,
+    policy: Policy = "bytes",
+    drops_mark: bool = False,
 ) -> Text:
     """Read the file at the path `name`, which holds plain text or JSON records, and may be compressed.
 
@@ -123,10 +130,11 @@ def read_text(
         field: Field of the JSON records that holds the text. Default: detected.
         raw: Whether to take JSON and UTF-16 as they are, as release 0.2 did.
         policy: What else the file may hold.
+        drops_mark: Whether to leave out a byte-order mark, which only a tokenizer of bytes would read.
     """
     path = find_text_file(name)
     try:
-        return _read_text(name, tokenizer, field, raw=raw, policy=policy)
+        return _read_text(name, tokenizer, field, raw=raw, policy=policy, drops_mark=drops_mark)
     except (DataError, UsageError) as error:
         # A file that is named as compressed, or as a table or an array, is surely not meant as bytes.
         is_known = path.suffix.lower() in {*COMPRESSION_SUFFIXES, *_COMPRESSED_SUFFIXES, *FORMATS} - {*TEXT_SUFFIXES}
@@ -137,7 +145,9 @@ def read_text(
             return Text(tokenizer.encode(path.read_bytes(), name))
 
 
-def _read_text(name: str, tokenizer: Tokenizer, field: str | None, *, raw: bool, policy: Policy) -> Text:
+def _read_text(
+    name: str, tokenizer: Tokenizer, field: str | None, *, raw: bool, policy: Policy, drops_mark: bool
+) -> Text:
     content, suffix = _read_file(name)
     if raw:
         return Text(tokenizer.encode(content, name))
@@ -150,6 +160,8 @@ def _read_text(name: str, tokenizer: Tokenizer, field: str | None, *, raw: bool,
             raise DataError(
                 f"{name} begins as {sources[0]}, but is invalid at byte {error.start:,}. Save it again as UTF-8."
             ) from error
+    if drops_mark:
+        content = content.removeprefix(codecs.BOM_UTF8)
     if suffix in JSON_SUFFIXES or starts_like_json(content):
         try:
             documents, field = extract_documents(_decode(content, name, "JSON"), name, field)

@@ -6,14 +6,14 @@ from typing import Literal, cast
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.utils.fields import DefaultInt
 
-Rules = Literal[1, 2, 3, 4, 5, 6, 7, 8]
+Rules = Literal[1, 2, 3, 4, 5, 6, 7, 8, 9]
 """Version of the rules that read files, number classes, scale features and choose defaults.
 
-The versions are 1 (release 0.1.0), 3, 4, 5 (release 0.2), 6 (release 0.3), 7 (release 0.4) and 8. Up to release 0.2, 2
-meant the current one. It still does as the option of a new run. A stored 2 is translated when it is read, and `load`
-takes it as 5.
+The versions are 1 (release 0.1.0), 3, 4, 5 (release 0.2), 6 (release 0.3), 7 (release 0.4), 8 (release 0.5) and 9.
+Up to release 0.2, 2 meant the current one. It still does as the option of a new run. A stored 2 is translated when it
+is read, and `load` takes it as 5.
 """
-CURRENT_RULES: Rules = 8
+CURRENT_RULES: Rules = 9
 TODAY = CURRENT_RULES  # deprecated
 
 TYPED_RULES: Rules = 5
@@ -25,7 +25,11 @@ STABLE_RULES = cast(Rules, DefaultInt(2))
 UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
 
-_RELEASE_0_4 = Behavior(binary_two_values=False, suited_period=False)
+POSITIONAL_RULES: Rules = 8
+"""The last version that chose a table's test rows by their positions."""
+
+_RELEASE_0_5 = Behavior(content_order=False, drops_byte_order_mark=False)
+_RELEASE_0_4 = replace(_RELEASE_0_5, binary_two_values=False, suited_period=False)
 _CHECKED = replace(
     _RELEASE_0_4,
     checked_token_files=False,
@@ -67,4 +71,4 @@ def translate_rules(rules: Rules) -> Behavior:
     if rules is STABLE_RULES:
         return replace(_TYPED, spreadsheet_notation=True)
     earlier = {1: _FIRST_RELEASE, 2: _TYPED, 3: _INTERMEDIATE, 4: _UNTYPED, 5: _TYPED, 6: _CHECKED, 7: _RELEASE_0_4}
-    return (earlier | {CURRENT_RULES: CURRENT})[rules]
+    return (earlier | {POSITIONAL_RULES: _RELEASE_0_5, CURRENT_RULES: CURRENT})[rules]

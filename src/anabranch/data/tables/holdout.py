@@ -1,12 +1,15 @@
 """The choice of a table's test rows, so that the test score is that of new examples."""
 
+import zlib
 from collections.abc import Sequence
 
 import numpy as np
 import torch
+from pandas.util import hash_array
 from torch import Tensor
 
 from anabranch.data.examples import Examples
+from anabranch.data.tables.columns import CategoryNames
 from anabranch.data.tables.evidence import identifies_groups, number_rows
 from anabranch.data.tables.roles import has_id_name
 from anabranch.data.tensors import Array
@@ -15,6 +18,25 @@ from anabranch.utils.notices import notice
 
 _MAX_COLUMNS, _MAX_ROWS = 200, 20_000  # that are examined for identifiers
 _REMEDY = f"the test score may be too good. For an honest one, split the rows yourself and pass {flag('test_data')}."
+
+
+def order_by_content(examples: Examples, categories: CategoryNames, seed: int) -> Tensor:
+    """Return a random order of the rows that follows from their values and `seed`, and not from their positions.
+
+    Equal rows are spread over it like any others. Editing a few rows leaves the rest in their order.
+    """
+    hashes = np.zeros(len(examples), np.uint64)
+    for index, column in enumerate(examples.features.numpy().T):
+        values = np.nan_to_num(column.astype(np.float64) + 0.0, nan=-np.inf)  # NaN and 0 each have several forms.
+        if index in categories:  # Their codes depend on the other rows.
+            values = np.array([zlib.crc32(ascii(name).encode()) for name in categories[index]])[values.astype(int)]
+        hashes = hash_array(hashes ^ hash_array(values))
+    labels = () if examples.labels is None else examples.labels.numpy().reshape(len(examples), -1).T
+    rows = np.lexsort([*labels, hashes])
+    hashes = hashes[rows]
+    copies = (np.arange(len(rows)) - np.searchsorted(hashes, hashes)).astype(np.uint64)
+    keys = hash_array(hashes ^ hash_array(copies ^ hash_array(np.array([seed % 2**64], np.uint64))))
+    return torch.from_numpy(rows[np.argsort(keys, kind="stable")])
 
 
 def choose_test_rows(examples: Examples, names: Sequence[str], order: Tensor, count: int) -> Tensor:

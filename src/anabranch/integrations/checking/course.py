@@ -5,10 +5,12 @@ comes last, so that it also shows a loss that changes with the step. Finally it 
 """
 
 import math
+import operator
 import os
 import statistics
 import time
 from collections.abc import Callable, Generator, Sequence
+from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
 import torch
@@ -19,7 +21,7 @@ from anabranch.objectives.comparison import Comparison, GradientSampler, combine
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, count_work, divide_batch, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.check_report import CheckedJob, CheckReport, TimedShare, Verdict, write_progress
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.torch_compat import is_batch_norm
 
@@ -29,8 +31,8 @@ _BATCHES = 2
 _NOISY_BATCHES = 4
 _MAX_ATTEMPTS = 24  # A `GradScaler` may halve its scale sixteen times.
 _HIDING_NOISE = 0.02
-_TIMED_ROUNDS = range(2, 10)
-_TIMING_SECONDS = 8.0
+_TIMED_ROUNDS = range(3, 10)
+_TIMING_SECONDS = 25.0
 _ENDING_SECONDS = 60.0
 
 
@@ -177,6 +179,11 @@ class Course:
                 seconds.append(outcome.seconds)
             self._start += outcome.batches
 
+    def _summarize(self, seconds: Sequence[float]) -> float:
+        """Return the typical one of a share's `seconds`. A machine's speed drifts, so only those of a round compare."""
+        wholes = self._seconds[1]
+        return statistics.median(wholes) * statistics.median(map(operator.truediv, seconds, wholes))
+
     # The report.
 
     @property
@@ -196,7 +203,7 @@ class Course:
             verdict = "different"
             cause, remedy = self._explain(comparison)
         shares = (
-            TimedShare(machines, len(self._divide_equally(machines)), statistics.median_low(seconds))
+            TimedShare(machines, len(self._divide_equally(machines)), self._summarize(seconds))
             for machines, seconds in self._seconds.items()
             if seconds
         )
@@ -236,7 +243,7 @@ def end_check(report: CheckReport) -> NoReturn:
     """Hand in `report`, and wait for the launcher to kill the command. An exit would let it save, or go on."""
     if get_launcher_rank() == 0:
         hosted = HostedSite.read()
-        report.write(hosted)
+        replace(report, outputs=tuple(process.outputs)).write(hosted)
         hosted.leave_receipt("checked")
     time.sleep(_ENDING_SECONDS)
     os._exit(1)

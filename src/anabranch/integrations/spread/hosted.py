@@ -1,9 +1,11 @@
 """The arguments that make a call of `spread` a site of the job of `anabranch host` or `join`."""
 
 import inspect
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, cast
 
 from torch import nn
@@ -87,6 +89,8 @@ def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -
 
     if passed.get("split_batches") is False or "examples_per_step" in passed:
         end_for_added_batches()
+    if isinstance(passed.get("out"), str | os.PathLike):
+        process.outputs.append(str(Path(passed["out"]).resolve()))
     process.own_strategy = "" if isinstance(strategy, DefaultStr) else parse_strategy(strategy).name
     process.is_joining = True
     try:

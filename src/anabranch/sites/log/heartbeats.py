@@ -87,6 +87,8 @@ class SiteStatus:
     """Whether it has no saved state, and may have been meant to start a new job. `Recovery` -> `Admission`."""
     data: list[float] | None = None
     """The numbers that identify its data, as in `SiteHistory`. `Recovery` -> `Recovery`."""
+    data_marks: list[float] | None = None
+    """The hashes of its training and test examples, as in `DataMarks`. `Membership` -> `Membership`."""
     generators: list[str] | None = None
     """The hashes of the random number generators with which its loop has started. `Membership` -> `Membership`."""
 

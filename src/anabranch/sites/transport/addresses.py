@@ -9,14 +9,18 @@ from anabranch.utils.notices import notice
 DEFAULT_PORT = 29400
 
 
-def listen(text: str) -> socket.socket:
-    """Return a socket that listens at the value of --listen, which is HOST:PORT or HOST."""
+def listen(text: str, *, is_dual: bool = False) -> socket.socket:
+    """Return a socket that listens at the value of --listen, which is HOST:PORT or HOST.
+
+    If it `is_dual`, the address :: stands for those of IPv4 too.
+    """
     host, _, port = text.rpartition(":") if text.count(":") == 1 or "]:" in text else (text, "", str(DEFAULT_PORT))
     if not (host and port.isdecimal() and int(port) < 2**16):
         raise UsageError(f"--listen must be HOST:PORT, such as 10.0.0.1:29400, but got {text!r}.")
     try:
         family, *_, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
-        return socket.create_server(address[:2], family=family, backlog=4096)
+        is_dual = is_dual and address[0] == "::" and socket.has_dualstack_ipv6()
+        return socket.create_server(address[:2], family=family, backlog=4096, dualstack_ipv6=is_dual)
     except (OSError, UnicodeError) as error:
         reason = str(getattr(error, "strerror", None) or error).partition(" (")[0]
         raise UsageError(

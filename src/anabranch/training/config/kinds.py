@@ -58,6 +58,10 @@ SPLIT_OPTIONS = (*BATCH_OPTIONS, "finetune_batch_size")
 """Those that belong to a job which splits its batches."""
 
 
+HOLDOUT_OPTIONS = ("test_fraction", "validation_fraction", "rules")
+"""The site's options that decide its test set. It takes the first site's, unless it has been given its own."""
+
+
 def list_published(options: Mapping[str, Any]) -> list[str]:
     """Return the names of the options that apply to a job, given the values of all published `options`."""
     topics = [] if options["finetune_epochs"] else ["fine-tuning"]

@@ -187,7 +187,12 @@ def _read(
     else:
         with report_out_of_memory(name):
             text = read_text(
-                name, tokenizer, config.data.target, raw=not reading.converted, policy=_choose_policy(config)
+                name,
+                tokenizer,
+                config.data.target,
+                raw=not reading.converted,
+                policy=_choose_policy(config),
+                drops_mark=config.run.behavior.drops_byte_order_mark,
             )
         count = len(text.tokens)
         windows = Windows(make_windows(text.tokens, context, start), count % length, name, text.source, tokenizer.unit)

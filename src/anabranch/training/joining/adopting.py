@@ -7,7 +7,13 @@ from typing import Any
 
 from anabranch.errors import UsageError, flag
 from anabranch.sites import LOCAL, JobDefinition, format_difference
-from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, list_published
+from anabranch.training.config.kinds import (
+    BATCH_OPTIONS,
+    HOLDOUT_OPTIONS,
+    JOB_TOPICS,
+    PUBLISHED_OPTIONS,
+    list_published,
+)
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.resolution import get_defaults_mode
 from anabranch.training.config.schema import Config
@@ -27,6 +33,13 @@ def read_job_options(definition: JobDefinition) -> dict[str, Any]:
     options = {name: defaults[name] for name in (*PUBLISHED_OPTIONS, "eval_every")} | dict(definition.options)
     names = {*list_published(options), *(x for x in BATCH_OPTIONS if to_standard_name(x) in definition.settings)}
     return {name: value for name, value in options.items() if name in names}
+
+
+def adopt_holdout(config: Config, given: Collection[str], definition: JobDefinition) -> dict[str, Any]:
+    """Return the options with which the site of `config` holds out the rows that the job's first site does."""
+    defaults = Config()
+    unset = (name for name in HOLDOUT_OPTIONS if name not in given and config[name] == defaults[name])
+    return {name: definition.options[name] for name in unset if name in definition.options}
 
 
 def list_differences(config: Config, given: Collection[str], job: Mapping[str, Any]) -> dict[str, str]:

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.sites import EXAMPLES_HASH, LOCAL, Scalar, make_definition_error
 from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
 from anabranch.strategies.registry.declaration import AUTO
-from anabranch.training.config.kinds import PUBLISHED_OPTIONS, SPLIT_OPTIONS
+from anabranch.training.config.kinds import HOLDOUT_OPTIONS, PUBLISHED_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, group_options
 from anabranch.training.config.tables import apply_tables
@@ -27,7 +27,7 @@ def check_options(options: Mapping[str, Scalar]) -> None:
     for name, value in options.items():
         if name == EXAMPLES_HASH:  # It is only compared.
             continue
-        if name not in (*PUBLISHED_OPTIONS, *SPLIT_OPTIONS, "eval_every"):
+        if name not in (*PUBLISHED_OPTIONS, *SPLIT_OPTIONS, *HOLDOUT_OPTIONS, "eval_every"):
             raise make_definition_error(f"it sets {name!r}, which is not an option of a job")
         if (value == LOCAL and name in _MAY_BE_LOCAL) or (value is None and name == "epochs"):
             continue

@@ -25,7 +25,14 @@ from anabranch.sites import (
 from anabranch.strategies.multisite.checksums import project_values
 from anabranch.strategies.multisite.joint_stopping import may_stop_early
 from anabranch.strategies.multisite.shared_settings import has_fixed_sites, list_strategy_values
-from anabranch.training.config.kinds import BATCH_OPTIONS, JOB_TOPICS, PUBLISHED_OPTIONS, SPLIT_OPTIONS, list_published
+from anabranch.training.config.kinds import (
+    BATCH_OPTIONS,
+    HOLDOUT_OPTIONS,
+    JOB_TOPICS,
+    PUBLISHED_OPTIONS,
+    SPLIT_OPTIONS,
+    list_published,
+)
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.examples_hash import hash_training_examples
 from anabranch.training.language import load_tokenizer
@@ -66,6 +73,7 @@ def describe_options(
         values["optimizer"] = LOCAL
     if run.user_objects.scheduler is not None:
         values["schedule"] = LOCAL
+    values |= {name: config[name] for name in HOLDOUT_OPTIONS}
     values = {name: x for name, x in values.items() if x != defaults[name] or name in _ALWAYS_PUBLISHED}
     if run.finetuning:  # An option that both strategies take, but with other defaults, is left to those.
         first, last = (list_strategy_values(phase.plan.strategy) for phase in (run.training, run.finetuning))

@@ -44,7 +44,13 @@ from anabranch.training.config.model import resolve_tokenizer_name
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.initial_weights import is_needed, open_source_run, read_stack_preparation, resolve_source
-from anabranch.training.joining.adopting import adopt_options, list_differences, make_refusal, read_job_options
+from anabranch.training.joining.adopting import (
+    adopt_holdout,
+    adopt_options,
+    list_differences,
+    make_refusal,
+    read_job_options,
+)
 from anabranch.training.joining.describing import (
     REMEDIES,
     describe_options,
@@ -234,6 +240,7 @@ class Joiner:
                 f"{error.marked} That job has no sites now, but is unfinished at round {job.position.round:,}. To "
                 "begin a new job instead, restart the coordinator."
             ) from None
+        adopted |= adopt_holdout(config, self.given, job.definition)
         differences = list_differences(config, self.given, {name: options[name] for name in _PREPARING})
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}

@@ -2,7 +2,7 @@
 
 The Trainer usually divides each loss by the number of microbatches. If it has counted the labels of the step, it leaves
 that to the model, which may or may not divide by the count. BERT's classifiers do not, so a step of the first site is
-the sum of its microbatches' means. Three trial passes find out which it is.
+the sum of its microbatches' means. Two or three trial passes find out which it is.
 """
 
 import copy
@@ -30,6 +30,7 @@ from anabranch.utils.notices import notice
 
 _IGNORED_LABEL = -100
 _ROUNDING = 1e-6
+_MORE_MICROBATCHES = 4  # A power of two rounds nothing, even in half precision.
 
 
 class Counting(Enum):
@@ -175,8 +176,13 @@ class TrainerLosses:
             training_on_trial(trainer.model, trainer),
         ):
             loss = run(1, 1)
-            with_more_tokens = run(2, 1)
-            with_more_microbatches = run(1, 2)
+            with_both = run(2, _MORE_MICROBATCHES)
+            # The one pass shows both effects, unless the count divides only a part of the loss.
+            plain = [(loss / a, loss / b) for a in (1, 2) for b in (1, _MORE_MICROBATCHES)]
+            fitting = [(a, b) for a, b in plain if loss and math.isclose(a * b / loss, with_both, rel_tol=_ROUNDING)]
+            if self._processes.any(not fitting):
+                fitting = [(run(2, 1), run(1, _MORE_MICROBATCHES))]
+            with_more_tokens, with_more_microbatches = fitting[0]
         if self._processes.any(not (loss and math.isfinite(loss))):
             return None
         counting = Counting.MIXES
@@ -184,7 +190,7 @@ class TrainerLosses:
             counting = Counting.DIVIDES
         elif not self._processes.any(not math.isclose(with_more_tokens, loss, rel_tol=_ROUNDING)):
             counting = Counting.IGNORES
-        is_mean = abs(2 * with_more_microbatches - loss) < abs(with_more_microbatches - loss)
+        is_mean = abs(_MORE_MICROBATCHES * with_more_microbatches - loss) < abs(with_more_microbatches - loss)
         is_averaged = trainer.args.average_tokens_across_devices and tokens is not None
         return LossScale(counting, is_mean, is_averaged and factors[:1] == [self._devices])
 

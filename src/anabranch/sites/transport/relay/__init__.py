@@ -4,6 +4,7 @@ Sites connect only outward, by WebSocket. Each process has one *control* connect
 data, the members open a few more, the *lanes*, which all of their peers share.
 
     tokens.py     a token, and the address at which it is used
+    reaching.py   the choice among a token's addresses
     messages.py   the limits, and the parsers of all that a site sends
 
     dialer.py     a site's requests: the pinned certificate, the proxy, and the causes of a failure
@@ -15,6 +16,8 @@ data, the members open a few more, the *lanes*, which all of their peers share.
     server.py     `RelayServer`: the routes, and who may use them
     hub.py        the job and the heartbeats, and switch.py the forwarding between lanes
     pages.py      the status as HTML and as Prometheus metrics
+
+    offer.py      the command and the files of `anabranch host`, and files.py their transfer
 
 Cryptography and sockets are those of Python's `ssl`, aiohttp and the package cryptography.
 """

@@ -115,6 +115,17 @@ async def fetch_status(relay: Relay, seconds: float) -> dict[str, Any]:
         return await call.run(fetch(call), seconds)
 
 
+async def probe(relay: Relay, seconds: float) -> Relay:
+    """Return `relay` once it has shown the token's certificate. Raise a `DialError` after `seconds`."""
+
+    async def fetch(call: _Call) -> Relay:
+        async with call.session.get(f"{relay}{messages.HEALTH_PATH}", raise_for_status=True, allow_redirects=False):
+            return relay
+
+    async with aclosing(_Call(relay)) as call:
+        return await call.run(fetch(call), seconds)
+
+
 class _Call:
     """One request to `relay`. It has a `session` of its own, so that its connection can be aborted."""
 

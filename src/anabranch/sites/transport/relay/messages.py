@@ -25,6 +25,7 @@ from anabranch.sites.log.job import MAX_SITE_SIZE, SITE_NAME, Job
 CONTROL_PATH = "/v1/control"
 LANE_PATH = "/v1/lane"
 ECHO_PATH = "/v1/echo"
+FILES_PATH = "/v1/files"
 STATUS_PATH = "/status.json"
 HEALTH_PATH = "/healthz"
 
@@ -39,6 +40,7 @@ REFUSALS = {
     "malformed": "the coordinator cannot understand this site, which may be of another release",
     "full": "the coordinator has reached its limit of connections",
     "keys": "the coordinator cannot read its record of this token, which another user may have written",
+    "no-offer": "the coordinator offers no command and no files",
     "stale": "the members of the job have changed",
 }
 

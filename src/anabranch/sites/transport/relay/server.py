@@ -19,6 +19,7 @@ from aiohttp import WSMsgType, web
 from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import REVOKED, JobMonitor, Status
 from anabranch.sites.transport.relay import messages, pages
+from anabranch.sites.transport.relay.files import SharedFiles, serve_files
 from anabranch.sites.transport.relay.hub import Hub, Session
 from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
 from anabranch.sites.transport.relay.messages import Malformed
@@ -48,6 +49,7 @@ _HTTP_STATUS = {
     "malformed": 400,
     "full": 503,
     "keys": 500,
+    "no-offer": 404,
     "stale": 409,
 }
 _PRIVATE = {
@@ -77,11 +79,16 @@ class _Guest:
 class RelayServer:
     """A coordinator that serves the socket `listener` with the `keys`, in a thread of its own.
 
+    It offers its sites whatever `read_shared` returns. No message can change that.
+
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
     """
 
-    def __init__(self, listener: socket.socket, keys: KeyFolder) -> None:
+    def __init__(
+        self, listener: socket.socket, keys: KeyFolder, read_shared: Callable[[], SharedFiles | None] = lambda: None
+    ) -> None:
+        self._read_shared = read_shared
         self._listener = listener
         self._keys = keys
         self._context = keys.make_context()
@@ -180,6 +187,7 @@ class RelayServer:
             messages.CONTROL_PATH: self._serve_control,
             messages.LANE_PATH: self._serve_lane,
             messages.ECHO_PATH: self._serve_echo,
+            messages.FILES_PATH: self._serve_files,
         }
         try:
             route = routes.get(request.path)
@@ -225,9 +233,10 @@ class RelayServer:
         """Return the guest for a `request` that opens a WebSocket, or refuse it."""
         if invitation.is_read_only:
             raise _Refusal("read-only")
-        process = "" if request.path == messages.ECHO_PATH else request.query.get("process", "")
+        is_of_process = request.path in (messages.CONTROL_PATH, messages.LANE_PATH)
+        process = request.query.get("process", "") if is_of_process else ""
         try:
-            if request.path != messages.ECHO_PATH and messages.parse_process(process) != invitation.name:
+            if is_of_process and messages.parse_process(process) != invitation.name:
                 raise _Refusal("name")
         except Malformed:
             raise _Refusal("malformed") from None
@@ -337,6 +346,19 @@ class RelayServer:
         try:
             async for frame in self._read(connection, WSMsgType.BINARY):
                 await connection.send_bytes(frame)
+        except Malformed as error:
+            await self._reject(connection, error)
+        finally:
+            guest.abort()
+        return connection
+
+    async def _serve_files(self, guest: _Guest) -> web.StreamResponse:
+        if (shared := await asyncio.to_thread(self._read_shared)) is None:
+            raise _Refusal("no-offer")
+        connection = await self._upgrade(guest, messages.MAX_TEXT_BYTES)
+        try:
+            with suppress(ConnectionError, TimeoutError):
+                await serve_files(connection, shared)
         except Malformed as error:
             await self._reject(connection, error)
         finally:

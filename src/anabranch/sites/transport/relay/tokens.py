@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -20,7 +20,11 @@ TOKEN = "ANABRANCH_TOKEN"
 SECRET_BYTES = 32
 
 _ADDRESSED_PREFIX = "anabranch2."
-_FORM = re.compile(r"anabranch(?:1|2\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
+_HOSTED_PREFIX = "anabranch3."
+_FORM = re.compile(r"anabranch(?:1|[23]\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
+MAX_ADDRESSES = 8
+"""The number of addresses in a token."""
+
 _MAX_FILE_BYTES = 4096
 _SCHEME = "https://"
 _given: ContextVar[str | None] = ContextVar("token", default=None)
@@ -35,31 +39,50 @@ class Token:
         fingerprint: The SHA-256 hash of the coordinator's certificate, which is checked before the secret is sent.
         secret: The random text by which the coordinator knows the token.
         address: The coordinator's address, https://HOST:PORT. A token of version 1 has none.
+        hosts: In a token from `anabranch host`, the names and IP addresses that may reach the port of `address`. Its
+            own is the first. Such a token is of version 3, and its coordinator offers the job's command and files.
     """
 
     name: str
     fingerprint: bytes
     secret: str = field(repr=False)
     address: str | None = None
+    hosts: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, text: str, source: str) -> "Token":
         """Return the token that `reveal` has written as `text`. An error names its `source`, but never quotes it."""
         if match := _FORM.fullmatch(text.strip()):
             with suppress(ValueError, UsageError):
-                address = match[1] and normalize_relay_address(_decode(match[1]).decode())
                 if SITE_NAME.fullmatch(name := _decode(match[2]).decode()):
-                    return cls(name, _decode(match[3]), match[4], address)
+                    token = cls(name, _decode(match[3]), match[4])
+                    place = _decode(match[1] or "").decode()
+                    if match[0].startswith(_HOSTED_PREFIX):
+                        return token.with_hosts(place)
+                    return token.with_address(place) if match[1] else token
         prefix = ANY_TOKEN_PREFIX.search(text)
-        if prefix and prefix[0] not in (TOKEN_PREFIX, _ADDRESSED_PREFIX):
+        if prefix and prefix[0] not in (TOKEN_PREFIX, _ADDRESSED_PREFIX, _HOSTED_PREFIX):
             raise UsageError(f"{source} holds a token of a newer release. Use the coordinator's release of Anabranch.")
         problem = "holds a damaged or incomplete token" if prefix else "holds no token"
         raise UsageError(f"{source} {problem}. It needs the one line that `anabranch invite` prints.")
 
+    def with_address(self, address: str) -> "Token":
+        """Return this token with only that `address`, as HOST:PORT or https://HOST:PORT."""
+        return replace(self, address=normalize_relay_address(address), hosts=())
+
+    def with_hosts(self, place: str) -> "Token":
+        """Return this token as one of `anabranch host`, whose `place` is HOST:PORT or HOST,HOST:PORT."""
+        names, _, port = place.removeprefix(_SCHEME).rpartition(":")
+        addresses = [normalize_relay_address(f"{name}:{port}") for name in names.split(",")[:MAX_ADDRESSES]]
+        return replace(self, address=addresses[0], hosts=tuple(parse_relay_address(each)[0] for each in addresses))
+
     def reveal(self) -> str:
         """Return the token as one line of ASCII text, which includes the secret."""
         prefix = TOKEN_PREFIX
-        if self.address:
+        if self.address and self.hosts:
+            place = f"{','.join(map(format_host, self.hosts))}:{parse_relay_address(self.address)[1]}"
+            prefix = f"{_HOSTED_PREFIX}{encode_bytes(place.encode())}."
+        elif self.address:
             prefix = f"{_ADDRESSED_PREFIX}{encode_bytes(self.address.removeprefix(_SCHEME).encode())}."
         return f"{prefix}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
 
@@ -123,29 +146,6 @@ def read_token(*, token_file: str | None = None, token: str | None = None) -> To
     return None
 
 
-def resolve_token(address: object, token: object, token_file: object) -> tuple[str, str]:
-    """Return the coordinator's address and the token's text, for a Python call with `token` or `token_file`."""
-    if token is not None and token_file is not None:
-        raise UsageError("token and token_file both give this site's token. Remove one of them.")
-    text = None if token is None else str(token)
-    path = None if token_file is None else str(token_file)
-    if address is not None and not is_relay_address(address):
-        check_no_token(token_file=path, token=text)
-    if text is not None and not ANY_TOKEN_PREFIX.search(text):
-        raise UsageError(
-            "The argument token holds no token. It needs the one line that `anabranch invite` prints. Pass the name "
-            "of a file as token_file."
-        )
-    own_token = read_token(token_file=path, token=text)
-    assert own_token is not None
-    if not (address or own_token.address):
-        raise UsageError(
-            f"The token has no address. Pass join='{_SCHEME}HOST:PORT', or ask for a token from "
-            "`anabranch invite --address HOST:PORT`."
-        )
-    return str(address or own_token.address), own_token.reveal()
-
-
 def check_same_coordinator(launched_file: str, address: object, token: object, token_file: object) -> None:
     """Raise a `UsageError` if a command's own `address` or token is not for the job of the token in `launched_file`."""
     is_other = address is not None and not is_relay_address(address)
@@ -175,12 +175,9 @@ def is_token_file(word: str) -> bool:
     return word.endswith(".token") or os.path.isfile(word)  # noqa: PTH113 - it never raises
 
 
-def find_token_address(*, token_file: str | None = None, token: str | None = None) -> str | None:
-    """Return the coordinator's address in the token that `read_token` finds, or None if it has none."""
-    if token is not None and _ADDRESSED_PREFIX not in str(token):
-        return None
-    own_token = read_token(token_file=token_file, token=token)
-    return own_token.address if own_token else None
+def has_address(text: str) -> bool:
+    """Return whether `text` is meant as a token of a version that holds an address."""
+    return _ADDRESSED_PREFIX in text or _HOSTED_PREFIX in text
 
 
 def find_relay(address: object, *, token_file: str | None = None, token: str | None = None) -> Relay | None:

@@ -1,0 +1,129 @@
+"""`join TOKEN` alone: fetch the host's command and files, and let the user decide whether those run."""
+
+import asyncio
+import os
+import re
+import shutil
+import sys
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from anabranch.errors import CommunicationError, UsageError
+from anabranch.launcher.command import format_command
+from anabranch.launcher.download import download
+from anabranch.launcher.folder import SiteFolder
+from anabranch.launcher.libraries import compare_versions
+from anabranch.launcher.lines import say
+from anabranch.launcher.sending import format_files
+from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, parse_relay_address
+from anabranch.utils.files import write_bytes
+from anabranch.utils.formatting import format_bytes, shell_quote
+from anabranch.utils.platforms import IS_WINDOWS
+
+_PATH_OPTIONS = ("data", "test-data")
+DATA_OPTIONS = (
+    *_PATH_OPTIONS,
+    *("labels", "target", "header", "ignore", "categorical", "numeric", "token-dtype"),
+    *("class-weight", "sample-weight", "subsample", "augment"),
+)
+"""The options of `anabranch train` that a host may give a site unasked. They only say how its own files are read."""
+
+_NAMED_DATA = ("digits", "mnist", "coursera-digits")
+_PYTHON = re.compile(r"python[\d.]*|py")
+_SHELL_SCRIPTS = (".bat", ".cmd")  # Windows would pass their arguments through its shell.
+
+
+def read_offer(token: Token) -> tuple[Relay, Offer]:
+    """Return the coordinator of `token`, which has one address, and what that offers."""
+    relay = Relay(*parse_relay_address(str(token.address)), token)
+    try:
+        return relay, asyncio.run(fetch_offer(relay))
+    except DialError as error:
+        kind = UsageError if error.cause in ("token", "certificate") else CommunicationError
+        raise kind(f"The job cannot be fetched from {relay}: {error}. Ask its host for the present token.") from None
+
+
+def is_only_data(offer: Offer) -> bool:
+    """Return whether `offer` needs no question, because it has only data for `anabranch train`."""
+    if offer.data_arguments is None:
+        return False
+    options = [word.partition("=") for word in offer.data_arguments]
+    if not all(equals and flag.startswith("--") and flag[2:] in DATA_OPTIONS for flag, equals, _ in options):
+        return False
+    paths = {PurePosixPath(value) for flag, _, value in options if flag[2:] in _PATH_OPTIONS}
+    return all(paths & {(name := PurePosixPath(each.name)), *name.parents} for each in offer.files)
+
+
+def fetch_data(relay: Relay, site: SiteFolder, offer: Offer) -> list[str]:
+    """Fetch the files of an `offer` that `is_only_data`, and return the arguments with which a site reads them."""
+    offered = {path for each in offer.files for path in (PurePosixPath(each.name), *PurePosixPath(each.name).parents)}
+    arguments = []
+    for word in offer.data_arguments or ():
+        flag, _, value = word.partition("=")
+        if flag[2:] in _PATH_OPTIONS and PurePosixPath(value) in offered:
+            word = f"{flag}={site.files / value}"
+        elif flag[2:] in _PATH_OPTIONS and value not in _NAMED_DATA:  # A job must not make a site read its own files.
+            raise UsageError(
+                f"The host has not sent its data, {shell_quote(value[:200])}. Name this site's own after the token, or "
+                "ask the host to move them into its folder."
+            )
+        arguments.append(word)
+    compare_versions(offer.versions, is_train=True)
+    download(relay, site, offer.files)
+    return arguments
+
+
+def fetch_command(relay: Relay, site: SiteFolder, offer: Offer, *, is_agreed: bool) -> tuple[list[str], Path]:
+    """Ask whether the command of `offer` may run, and fetch its files. Return it, and the folder in which it runs."""
+    compare_versions(offer.versions, is_train=False)
+    folder = site.files if offer.files else Path()
+    is_sent = "/" in offer.command[0]
+    program = [] if is_sent else _find_program(offer.command[0])  # A missing one needs no question.
+    _ask(site, offer, is_agreed=is_agreed)
+    download(relay, site, offer.files)
+    program = program or _find_program(str((folder / offer.command[0]).absolute()))
+    return [*program, *offer.command[1:]], folder
+
+
+def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
+    record = site.path / "agreed"
+    earlier = b""
+    with suppress(FileNotFoundError):
+        earlier = record.read_bytes()
+    if earlier == offer.digest.encode():
+        return
+    say(
+        f"The host's {'command or files have changed. Its ' if earlier else ''}command is:",
+        format_command(offer.command),
+    )
+    if offer.files:
+        say(
+            f"It runs in {site.files}, with {format_bytes(sum(each.size for each in offer.files))} of the host's files:"
+        )
+        print(*format_files(offer.files), sep="\n", file=sys.stderr)
+    say("It can do whatever you can here, such as read or delete your files. Run it only if you trust the host.")
+    if not is_agreed:
+        if not (sys.stdin and sys.stdin.isatty()):
+            raise UsageError("There is no terminal in which to ask. To run that command, pass --yes.")
+        print("Run it? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise UsageError("Nothing was fetched or run. To run a command of your own, add it after two dashes.")
+    write_bytes(record, offer.digest.encode())
+
+
+def _find_program(name: str) -> list[str]:
+    """Return the words that start the program `name` in the environment of this process."""
+    if _PYTHON.fullmatch(name):
+        return [sys.executable]
+    if name == "anabranch":
+        return [sys.executable, "-m", "anabranch"]
+    path = shutil.which(name, path=os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]))
+    if path is None:
+        raise UsageError(
+            f"The job runs {shell_quote(name[:200])}, which this machine lacks. Install it, and join again."
+        )
+    if IS_WINDOWS and Path(path).suffix.lower() in _SHELL_SCRIPTS:
+        raise UsageError(
+            f"{path} would run in a shell. Type the job's command yourself, after the token and two dashes."
+        )
+    return [str(Path(path).absolute())]

@@ -1,0 +1,186 @@
+"""The transfer of an `Offer` and its files from a coordinator to a site, over one WebSocket.
+
+The site sends one text: "offer", or a JSON list with the hash and the first missing byte of each file that it wants.
+The coordinator answers with the offer, or with those bytes in order. The site acknowledges each binary message with an
+empty text. A text from the coordinator instead names a file that is no longer the offered one.
+
+The coordinator keeps only as many bytes in flight as delay its link by a little, as in LEDBAT (RFC 6817, without its
+filters). A full queue there would hold up the rounds and the heartbeats of the sites that already train.
+"""
+
+import asyncio
+import json
+import math
+import os
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from aiohttp import ClientWebSocketResponse, WSMsgType, web
+
+from anabranch.sites.transport.relay import messages
+from anabranch.sites.transport.relay.dialer import DialError, open_websocket
+from anabranch.sites.transport.relay.messages import Malformed
+from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile
+from anabranch.sites.transport.relay.tokens import Relay
+
+_OFFER = "offer"
+_PIECE_BYTES = 32 << 10
+_BLOCK_BYTES = 1 << 20
+_MAX_WINDOW_BYTES = 32 << 20
+_TARGET_DELAY_SECONDS = 0.04
+_GAIN = 0.3
+_DIAL_SECONDS = 20.0
+_SILENT_SECONDS = 60.0
+
+
+class SharedFiles(NamedTuple):
+    """An `offer` whose files are in `folder`. `stamps` has the time of each one's last change, in nanoseconds."""
+
+    offer: Offer
+    folder: Path
+    stamps: Mapping[str, int]
+
+
+class FileChanged(Exception):
+    """The news that the host no longer has the offered content of the file with the hash in its argument."""
+
+
+# The coordinator's side.
+
+
+class _Window:
+    """The limit of the bytes in flight, which follows the time that their acknowledgements take."""
+
+    def __init__(self) -> None:
+        self._limit = 4.0 * _PIECE_BYTES
+        self._sent = deque[tuple[int, float]]()
+        self._bytes = 0
+        self._base = math.inf
+        self._is_starting = True
+
+    @property
+    def is_full(self) -> bool:
+        return self._bytes >= self._limit
+
+    def add(self, size: int) -> None:
+        self._sent.append((size, time.perf_counter()))
+        self._bytes += size
+
+    def acknowledge(self) -> None:
+        size, began = self._sent.popleft()
+        self._bytes -= size
+        seconds = time.perf_counter() - began
+        self._base = min(self._base, seconds)
+        delay = seconds - self._base
+        self._is_starting &= delay < _TARGET_DELAY_SECONDS
+        error = (_TARGET_DELAY_SECONDS - delay) / (_TARGET_DELAY_SECONDS + self._base)
+        growth = 1.0 if self._is_starting else max(-0.5, _GAIN * error)
+        self._limit = min(max(self._limit + growth * size, _PIECE_BYTES), _MAX_WINDOW_BYTES)
+
+
+async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles) -> None:
+    """Answer one request of a site for the `shared` offer or its files."""
+    request = await _receive_text(connection)
+    if request == _OFFER:
+        await connection.send_str(shared.offer.text)
+    else:
+        window = _Window()
+        try:
+            async for piece in _iter_pieces(shared, _parse_request(request)):
+                while window.is_full:
+                    await _receive_text(connection)
+                    window.acknowledge()
+                window.add(len(piece))
+                await connection.send_bytes(piece)
+        except FileChanged as error:
+            await connection.send_str(str(error))
+    while True:  # The site closes the connection once it has everything.
+        await _receive_text(connection)
+
+
+async def _receive_text(connection: web.WebSocketResponse) -> str:
+    message = await connection.receive(_SILENT_SECONDS)
+    if message.type != WSMsgType.TEXT:
+        raise ConnectionResetError
+    return str(message.data)
+
+
+def _parse_request(text: str) -> list[tuple[str, int]]:
+    with suppress(ValueError, TypeError, RecursionError):
+        wanted = [(digest, start) for digest, start in json.loads(text)]
+        if len(wanted) <= MAX_FILES and all(type(x) is str and type(n) is int and n >= 0 for x, n in wanted):
+            return wanted
+    raise Malformed("an invalid request for files")
+
+
+async def _iter_pieces(shared: SharedFiles, wanted: Sequence[tuple[str, int]]) -> AsyncIterator[bytes]:
+    files = {each.digest: each for each in shared.offer.files}
+    for digest, start in wanted:
+        if digest not in files:
+            raise FileChanged(digest[:64])
+        for offset in range(start, files[digest].size, _BLOCK_BYTES):
+            block = await asyncio.to_thread(_read_block, shared, files[digest], offset)
+            for first in range(0, len(block), _PIECE_BYTES):
+                yield block[first : first + _PIECE_BYTES]
+
+
+def _read_block(shared: SharedFiles, offered: OfferedFile, offset: int) -> bytes:
+    """Return the next bytes of a file, unless anything else has taken its place since it was offered."""
+    path = shared.folder / offered.name
+    with suppress(OSError):
+        if path.is_file() and path.resolve().is_relative_to(shared.folder):
+            with path.open("rb") as file:
+                file.seek(offset)
+                block = file.read(_BLOCK_BYTES)
+                state = os.fstat(file.fileno())
+            if (state.st_size, state.st_mtime_ns) == (offered.size, shared.stamps[offered.name]):
+                return block
+    raise FileChanged(offered.digest)
+
+
+# A site's side.
+
+
+async def fetch_offer(relay: Relay) -> Offer:
+    """Return the offer at `relay`. Raise a `DialError` if it does not arrive, and a `UsageError` if it is invalid."""
+    async with open_websocket(relay, messages.FILES_PATH, {}, _DIAL_SECONDS) as connection:
+        await connection.send_str(_OFFER)
+        answer = await _receive(connection, 5 * _SILENT_SECONDS)  # A long list is one message.
+    return Offer.parse(answer if isinstance(answer, str) else "")
+
+
+async def fetch_files(relay: Relay, wanted: Sequence[tuple[OfferedFile, int]], write: Callable[[bytes], None]) -> None:
+    """Pass the bytes of the `wanted` files to `write`, each from its offset. No piece spans two files.
+
+    Raises:
+        DialError: The connection has failed.
+        FileChanged: The host no longer has one of them.
+    """
+    async with open_websocket(relay, messages.FILES_PATH, {}, _DIAL_SECONDS) as connection:
+        await connection.send_str(json.dumps([(each.digest, start) for each, start in wanted], separators=(",", ":")))
+        for each, start in wanted:
+            missing = each.size - start
+            while missing:
+                piece = await _receive(connection, _SILENT_SECONDS)
+                if isinstance(piece, str):
+                    raise FileChanged(piece)
+                if not 0 < len(piece) <= missing:
+                    raise DialError("busy", "it has sent other bytes than it had offered")
+                write(piece)
+                missing -= len(piece)
+                with suppress(ConnectionError):  # The next read reports it.
+                    await connection.send_str("")
+
+
+async def _receive(connection: ClientWebSocketResponse, seconds: float) -> str | bytes:
+    try:
+        message = await connection.receive(seconds)
+    except TimeoutError:
+        raise DialError("port", f"nothing has arrived for {seconds:.0f} s") from None
+    if message.type not in (WSMsgType.TEXT, WSMsgType.BINARY):
+        raise DialError("port", "the connection has ended")
+    return message.data if isinstance(message.data, str) else bytes(message.data)

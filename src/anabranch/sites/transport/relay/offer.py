@@ -1,0 +1,145 @@
+"""The command and the files that the coordinator of `anabranch host` offers to its sites.
+
+An offer comes from another machine, so `Offer.parse` trusts nothing. A name that it accepts stays inside the job's
+folder on Linux, macOS and Windows.
+"""
+
+import hashlib
+import json
+import re
+import unicodedata
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+from anabranch.errors import UsageError
+
+MAX_FILES = 50_000
+MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
+
+_FORMAT = 1
+_MAX_COMMAND_CHARACTERS = 8000
+_MAX_VERSIONS = 100
+_BLOCK_BYTES = 1 << 20
+_HASH = re.compile(r"[0-9a-f]{64}")
+_VERSION = re.compile(r"[0-9][\w.+!]{0,60}", re.ASCII)
+_FORBIDDEN = re.compile(r'[\\<>:"|?*]')
+_DEVICE = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE)
+
+
+class OfferedFile(NamedTuple):
+    """A file with that `name` in the job's folder, with slashes. Its `size` bytes have that SHA-256 `digest`."""
+
+    name: str
+    size: int
+    digest: str
+    is_executable: bool = False
+
+
+@dataclass(frozen=True)
+class Offer:
+    """What a further site needs to run.
+
+    Attributes:
+        command: The program and its arguments.
+        files: The files that it needs in its working folder.
+        data_arguments: If the job is one of `anabranch train` that needs only data, the arguments that name those.
+        versions: The releases of the host's training libraries, by their names.
+    """
+
+    command: Sequence[str]
+    files: Sequence[OfferedFile] = ()
+    data_arguments: Sequence[str] | None = None
+    versions: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def text(self) -> str:
+        """The offer as it is stored and sent."""
+        return json.dumps({"format": _FORMAT, **vars(self)}, ensure_ascii=False, separators=(",", ":"))
+
+    @property
+    def digest(self) -> str:
+        """The hash of the command and the files, which is what a user agrees to."""
+        return hashlib.sha256(json.dumps([self.command, self.files]).encode()).hexdigest()
+
+    @classmethod
+    def parse(cls, text: str) -> "Offer":
+        """Return the offer with that `text`, or raise a `UsageError` that names what is invalid."""
+        try:
+            content = json.loads(text)
+        except (ValueError, RecursionError):
+            raise _make_error("it is not JSON") from None
+        match content:
+            case {"format": 1, "command": command, "files": list(files), "versions": dict(versions)}:
+                data_arguments = content.get("data_arguments")
+            case _:
+                raise _make_error(f"it does not have format {_FORMAT}")
+        if not (_is_command(command) and command and (data_arguments is None or _is_command(data_arguments))):
+            raise _make_error(f"its command is not a list of texts with at most {_MAX_COMMAND_CHARACTERS:,} characters")
+        if len(files) > MAX_FILES:
+            raise _make_error(f"it has {len(files):,} files, and the limit is {MAX_FILES:,}")
+        known = {name: x for name, x in versions.items() if isinstance(x, str) and _VERSION.fullmatch(x)}
+        offer = cls(command, [*map(_parse_file, files)], data_arguments, dict([*known.items()][:_MAX_VERSIONS]))
+        if name := offer.find_collision():
+            raise _make_error(f"the name {name!r} stands for two files or folders")
+        return offer
+
+    def find_collision(self) -> str:
+        """Return a name that some systems could not tell from that of another file or folder, or ""."""
+        keys = [PurePosixPath(unicodedata.normalize("NFC", each.name).casefold()) for each in self.files]
+        taken = {parent for key in keys for parent in key.parents}
+        for key, each in zip(keys, self.files, strict=True):
+            if key in taken:
+                return each.name
+            taken.add(key)
+        return ""
+
+
+def find_name_problem(name: str) -> str:
+    """Return why a file with that `name` cannot be sent, or "" if it can."""
+    parts = name.split("/")
+    if not name.isprintable() or _FORBIDDEN.search(name):
+        return "a sign that some systems forbid"
+    if len(name.encode()) > MAX_NAME_BYTES:
+        return f"more than {MAX_NAME_BYTES} bytes"
+    if "" in parts or ".." in parts:
+        return "a path that leads out of the folder"
+    if any(part.startswith(".") for part in parts):
+        return "a hidden part"
+    return "a part that Windows forbids" if any(x[-1] in ". " or _DEVICE.fullmatch(x) for x in parts) else ""
+
+
+def hash_file(path: Path, count: Callable[[int], object]) -> "hashlib._Hash":
+    """Return the SHA-256 hash of the file at `path`, and pass the size of each block to `count`."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(_BLOCK_BYTES):
+            digest.update(block)
+            count(len(block))
+    return digest
+
+
+def _is_command(words: object) -> bool:
+    if not (isinstance(words, list) and all(isinstance(word, str) for word in words)):
+        return False
+    text = " ".join(words)
+    return len(text) <= _MAX_COMMAND_CHARACTERS and not re.search("[\0\ud800-\udfff]", text)
+
+
+def _parse_file(entry: Any) -> OfferedFile:
+    match entry:
+        case [str(name), int(size), str(digest), bool(is_executable)] if 0 <= size < 1 << 60 and _HASH.fullmatch(
+            digest
+        ):
+            if problem := find_name_problem(name):
+                raise _make_error(f"the name {name[:60]!r} has {problem}")
+            return OfferedFile(name, size, digest, is_executable)
+    raise _make_error("a file has no valid name, size and hash")
+
+
+def _make_error(problem: str) -> UsageError:
+    return UsageError(
+        f"This job is refused, because {problem}. Use the same release of Anabranch at all sites, and join only a host "
+        "that you trust."
+    )

@@ -1,0 +1,98 @@
+"""The address at which a token's coordinator is reached. That of `anabranch host` may have several, which are tried."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
+from anabranch.sites.transport.relay.tokens import (
+    Relay,
+    Token,
+    check_no_token,
+    has_address,
+    is_relay_address,
+    parse_relay_address,
+    read_token,
+)
+from anabranch.utils.formatting import format_name_list
+
+_ANSWER_SECONDS = 8.0
+
+
+class NoAddressAnswers(UsageError):
+    """The failure of all addresses in a token."""
+
+
+def choose_address(token: Token) -> str | None:
+    """Return the address of `token`, if it has any. Of several, that is the first with the token's certificate."""
+    if len(token.hosts) < 2:
+        return token.address
+    return reach_coordinator(token)
+
+
+def reach_coordinator(token: Token) -> str:
+    """Return the first address of `token` that answers with its certificate. No request has the secret."""
+    assert token.address is not None
+    host, port = parse_relay_address(token.address)
+    with ThreadPoolExecutor(1) as thread:  # A notebook's own thread already runs an event loop.
+        return thread.submit(asyncio.run, _race([Relay(each, port, token) for each in token.hosts or [host]])).result()
+
+
+async def _race(relays: list[Relay]) -> str:
+    from anabranch.sites.transport.relay.dialer import DialError, probe  # It loads aiohttp.
+
+    tasks = [asyncio.create_task(probe(relay, _ANSWER_SECONDS)) for relay in relays]
+    failures = list[DialError]()
+    try:
+        for task in asyncio.as_completed(tasks):
+            try:
+                return str(await task)
+            except DialError as error:
+                failures.append(error)
+    finally:
+        for each in tasks:
+            each.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    port = relays[0].port
+    hosts = format_name_list([relay.host for relay in relays])
+    causes = {each.cause: each for each in failures}
+    remedy = (
+        "Check that `anabranch host` runs, and that its firewall opens that port. From another network, the host must "
+        f"forward the port and pass --address HOST:{port}, or share a VPN with you, or run: ssh -R {port}:127.0.0.1:"
+        f"{port} THIS_MACHINE"
+    )
+    if "certificate" in causes:
+        remedy = f"Another coordinator answers there, so ask for the token of the present job. Otherwise: {remedy}"
+    elif "proxy" in causes:
+        remedy = f"A proxy is in the way: {causes['proxy']}. {causes['proxy'].remedy}"
+    raise NoAddressAnswers(f"The host does not answer on port {port} of {hosts}. {remedy}")
+
+
+def find_token_address(*, token_file: str | None = None, token: str | None = None) -> str | None:
+    """Return the coordinator's address in the token that `read_token` finds, or None if it has none."""
+    if token is not None and not has_address(str(token)):
+        return None
+    own_token = read_token(token_file=token_file, token=token)
+    return choose_address(own_token) if own_token else None
+
+
+def resolve_token(address: object, token: object, token_file: object) -> tuple[str, str]:
+    """Return the coordinator's address and the token's text, for a Python call with `token` or `token_file`."""
+    if token is not None and token_file is not None:
+        raise UsageError("token and token_file both give this site's token. Remove one of them.")
+    text = None if token is None else str(token)
+    path = None if token_file is None else str(token_file)
+    if address is not None and not is_relay_address(address):
+        check_no_token(token_file=path, token=text)
+    if text is not None and not ANY_TOKEN_PREFIX.search(text):
+        raise UsageError(
+            "The argument token holds no token. It needs the one line that `anabranch invite` prints. Pass the name "
+            "of a file as token_file."
+        )
+    own_token = read_token(token_file=path, token=text)
+    assert own_token is not None
+    if not (address or own_token.address):
+        raise UsageError(
+            "The token has no address. Pass join='https://HOST:PORT', or ask for a token from "
+            "`anabranch invite --address HOST:PORT`."
+        )
+    return str(address or choose_address(own_token)), own_token.reveal()
