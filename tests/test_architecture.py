@@ -134,7 +134,14 @@ def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
     assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
 
 
-INTEGRATION_LEVELS = [{"compat"}, {"feed"}, {"spread"}, {"frameworks"}, {"lightning", "transformers", "__init__"}]
+INTEGRATION_LEVELS = [
+    {"compat"},
+    {"feed"},
+    {"checking"},
+    {"spread"},
+    {"frameworks"},
+    {"lightning", "transformers", "__init__"},
+]
 
 
 def test_parts_of_integrations_import_only_those_below_them() -> None:

@@ -74,7 +74,8 @@ def test_short_help_and_version_do_not_import_torch():
 def test_flags_in_short_help_exist_and_full_help_states_each_default_once(command, show):
     page = show(f"{command} --help all")
     named = set(re.findall(r"--(?:no-)?([a-z-]+)", SUMMARIES[command].partition("Examples:")[0]))
-    assert named - {"lr"} <= set(find_listed(page))
+    of_launcher = show("join --help --") if command == "join" else ""
+    assert named - {"lr"} <= set(find_listed(page + of_launcher))
     assert max(map(len, page.splitlines())) <= 80
     assert not re.search(r"\(default|Default: None|\bNone\|", page)
     assert not re.search(r"Default: [^.]*\. (Alias: \S+ )?Default:", " ".join(page.split()))
@@ -89,12 +90,13 @@ def test_examples_in_short_help_parse(text, monkeypatch):
     def parse_and_stop(*args: Any, parse: Any = tyro.cli, **kwargs: Any) -> None:
         raise Parsed(parse(*args, **kwargs))
 
-    def stop(*_: Any) -> None:
+    def stop(*_: Any, **__: Any) -> None:
         raise Parsed
 
     monkeypatch.setattr(tyro, "cli", parse_and_stop)
     monkeypatch.setattr("anabranch.cli.host.host_job", stop)
     monkeypatch.setattr("anabranch.cli.join.join_job", stop)
+    monkeypatch.setattr("anabranch.cli.check.run_check", stop)
     block = re.sub(r"\\\n +", "", re.search(r"Examples:\n((?: .*\n)+)", text)[1])
     for line in block.splitlines():
         with pytest.raises(Parsed):

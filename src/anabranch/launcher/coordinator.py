@@ -121,6 +121,11 @@ def find_everywhere() -> str:
     return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
+def check_port(address: str) -> None:
+    """Raise a `UsageError` if a coordinator cannot listen at `address`."""
+    _open_port(address).close()
+
+
 def _open_port(address: str | None) -> socket.socket:
     if address:
         return listen(address, is_dual=True)

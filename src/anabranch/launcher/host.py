@@ -19,6 +19,7 @@ from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_com
 from anabranch.launcher.coordinator import (
     LOOPBACK,
     HostCoordinator,
+    check_port,
     find_everywhere,
     find_listening_address,
     find_local_address,
@@ -28,7 +29,7 @@ from anabranch.launcher.folder import HOST, JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.sending import check_sent, choose_files, format_files
-from anabranch.sites import check_address, choose_address, normalize_relay_address, parse_relay_address
+from anabranch.sites import Token, check_address, choose_address, normalize_relay_address, parse_relay_address
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
@@ -81,20 +82,23 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         lock = undo.enter_context(ExitStack())
         lock.enter_context(folder.get_site().locked())
         record = _add_options(record, options)
+        token = _reach_coordinator(record.token_file) if record.token_file else None
         is_due = record.state == "new" and record.split_batches and options.check is not False
-        code, outputs = _check_new_job(options, command) if is_due else (0, ())
+        code, outputs = _check_new_job(options, record) if is_due else (0, ())
         if code:
             return code
         if not (record.token_file or options.try_sites):
             _offer_files(folder, record, options, outputs)
-        return _Host(options, folder, record, undo).run(lock)
+        return _Host(options, folder, record, undo).run(lock, token)
 
 
-def _check_new_job(options: HostOptions, command: Sequence[str]) -> tuple[int, Sequence[str]]:
-    """Check `command`. Return 0 if its job may begin or else the launcher's exit code, and its output folders."""
+def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, Sequence[str]]:
+    """Check the job of `record`. Return 0 if it may begin or else the launcher's exit code, and its output folders."""
+    if record.listen and not record.token_file:  # The check can take minutes, and a taken port shows at once.
+        check_port(record.listen)
     say("Checking that several machines would give this job's result. --no-check skips that.")
     try:
-        report = run_check(command, times_steps=False, allows_other_steps=options.allow_other_steps)
+        report = run_check(record.command, times_steps=False, allows_other_steps=options.allow_other_steps)
     except CheckFailed as failure:
         if not failure.is_stopped:
             say("The job has not begun. If the command fails only in the check, pass --no-check.")
@@ -103,6 +107,14 @@ def _check_new_job(options: HostOptions, command: Sequence[str]) -> tuple[int, S
     if report.verdict == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
     return int(report.verdict == "different"), report.outputs
+
+
+def _reach_coordinator(token_file: str) -> Token:
+    """Return the token in `token_file`, with the address at which its coordinator has accepted it."""
+    token = read_addressed_token(token_file)
+    token = token.with_address(str(choose_address(token)))
+    check_coordinator(token)
+    return token
 
 
 def _offer_files(folder: JobFolder, record: JobRecord, options: HostOptions, outputs: Sequence[str]) -> None:
@@ -212,10 +224,10 @@ class _Host:
         self._local_address = ""
         self._coordinator = None if record.token_file else undo.enter_context(closing(HostCoordinator(folder)))
 
-    def run(self, lock: ExitStack) -> int:
+    def run(self, lock: ExitStack, token: Token | None) -> int:
         """Start the coordinator and the sites, and return the exit code once they have ended.
 
-        Closing `lock` lets another `host` bring the first site back.
+        Closing `lock` lets another `host` bring the first site back. `token` is that for a coordinator elsewhere.
         """
         if self._record.run_name is None:
             self._folder.forget_sites()
@@ -224,10 +236,7 @@ class _Host:
             say(f"Resuming the unfinished job in {self._folder.path}. To start another, pass --new.")
         if self._coordinator:
             self._start_coordinator(self._coordinator)
-        else:
-            token = read_addressed_token(str(self._record.token_file))
-            token = token.with_address(str(choose_address(token)))
-            check_coordinator(token)
+        elif token:
             save_token(token, self._folder.get_site().token_file)
             self._save()
         with self._signals.forwarding():

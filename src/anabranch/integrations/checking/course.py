@@ -5,7 +5,6 @@ comes last, so that it also shows a loss that changes with the step. Finally it 
 """
 
 import math
-import operator
 import os
 import statistics
 import time
@@ -182,7 +181,8 @@ class Course:
     def _summarize(self, seconds: Sequence[float]) -> float:
         """Return the typical one of a share's `seconds`. A machine's speed drifts, so only those of a round compare."""
         wholes = self._seconds[1]
-        return statistics.median(wholes) * statistics.median(map(operator.truediv, seconds, wholes))
+        ratios = [share / whole for share, whole in zip(seconds, wholes, strict=True)]
+        return statistics.median(wholes) * statistics.median(ratios)
 
     # The report.
 

@@ -23,8 +23,6 @@ from anabranch.integrations.checking.patches import replace_saving, stop_schedul
 from anabranch.integrations.feed.cutting import StepPart, WholeBatch
 from anabranch.integrations.feed.part_loader import PartLoader
 from anabranch.integrations.feed.split_feed import SplitFeed
-from anabranch.integrations.spread.arguments import name_optimizers
-from anabranch.integrations.spread.exact import needs_exact, suits_exact
 from anabranch.models.state import preserving
 from anabranch.objectives.comparison import Comparison
 from anabranch.sites import NO_ITEMS, SiteProcesses
@@ -34,7 +32,7 @@ _MAX_STEPS_PER_BATCH = 200
 
 
 class CheckedFeed(SplitFeed):
-    """The feed of a loop that trains `module` with these `optimizers` and that many `steps`, or 0 if it names none.
+    """The feed of a loop that trains `module` with these `optimizers`, and whose `job` that is.
 
     The other arguments are those of `SplitFeed`.
     """
@@ -47,22 +45,12 @@ class CheckedFeed(SplitFeed):
         module: nn.Module,
         declared: str | None,
         optimizers: Sequence[Optimizer],
-        steps: int,
+        job: CheckedJob,
     ) -> None:
         super().__init__(None, processes, module, declared)
         self._counter = self
         self._optimizers = optimizers
         self._thread = threading.current_thread()
-        trained = [p for p in module.parameters() if p.requires_grad]
-        job = CheckedJob(
-            sum(p.numel() for p in trained),
-            steps,
-            name_optimizers(optimizers),
-            processes.size,
-            trained[0].is_cpu,
-            suits_exact(module, optimizers),
-            needs_exact(optimizers),
-        )
         self.course = Course(module, self.share, processes, job, self._explain)
         self._requests: Generator[Request, Outcome, NoReturn] | None = None
         self._request = Request(0)
@@ -73,7 +61,7 @@ class CheckedFeed(SplitFeed):
         self._count = (0.0, 0.0)
         self._began = time.perf_counter()
         self._batches_left = 0  # until the loop has had those of a whole pass
-        self._steps_left = steps
+        self._steps_left = job.steps
         self._causes = list[str]()
         for optimizer in optimizers if len(optimizers) > 1 else ():  # The next gradient must not see this update.
             optimizer.register_step_post_hook(lambda *_: self._restore_module())
@@ -90,6 +78,11 @@ class CheckedFeed(SplitFeed):
 
     def _end_if_known(self) -> None:
         if self.course.has_verdict:
+            self.course.end()
+
+    def end_with_loop(self, error: BaseException | None) -> None:
+        """End the check if its loop has ended without an `error`, because the program is about to save its model."""
+        if error is None:
             self.course.end()
 
     def iter_endlessly(self, batches: Iterator[Any], length: int) -> Iterator[Any]:

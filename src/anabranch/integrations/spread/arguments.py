@@ -16,6 +16,7 @@ from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
+from anabranch.optim.settings import RuleName
 from anabranch.optim.stored import is_plain_value
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
@@ -158,7 +159,7 @@ def with_optimizer_name(strategy: Strategy, optimizers: Sequence[Optimizer]) -> 
     return cast(Strategy, replace(cast(Any, strategy), rule=replace(DEFAULT_RULE, name=name)))
 
 
-def name_optimizers(optimizers: Sequence[Optimizer]) -> str:
+def name_optimizers(optimizers: Sequence[Optimizer]) -> RuleName:
     """Return the nearest of the optimizers that the rule of auto knows."""
     if all(isinstance(each, SGD) for each in optimizers):
         return "sgd"

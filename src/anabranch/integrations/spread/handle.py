@@ -118,10 +118,12 @@ class Spread:
         setup = replace(setup, averages=averages, has_chosen_split=split_batches is not None)
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes, site_loop=joined.loop)
+        checked = None
         if joined and is_checked():
-            from anabranch.integrations.checking.feed import CheckedFeed
+            from anabranch.integrations.spread.checked import make_checked_feed
 
-            setup = replace(setup, split=CheckedFeed(joined.processes, module, loss_reduction, setup.optimizers, steps))
+            checked = make_checked_feed(joined.processes, module, loss_reduction, setup.optimizers, steps)
+            setup = replace(setup, split=checked)
             steps = ENDLESS
         elif split_batches:
             from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
@@ -176,6 +178,8 @@ class Spread:
         if places:
             _holding_loops.add(self)
             self._undo.callback(_holding_loops.discard, self)
+        if checked:
+            call_at_end(self, checked.end_with_loop)
 
     @property
     def rank(self) -> int:

@@ -4,22 +4,21 @@ import inspect
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from torch import nn
 
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
-from anabranch.integrations.spread.handle import Spread, call_at_end, get_progress
+from anabranch.integrations.spread.handle import Spread, call_at_end
 from anabranch.integrations.spread.wrappers import find_ddp_group
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.hosted_site import HostedSite, process
-from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks, is_checked
+from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
 
@@ -43,8 +42,6 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     HostedSite.read().leave_receipt("joined")
     process.open_sites += 1
     call_at_end(replica, _end_job)
-    if is_checked():
-        _end_check_with(replica)
     return replica
 
 
@@ -97,15 +94,6 @@ def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -
         yield "allreduce", {name: passed[name] for name in _CHECKED if name in passed} | {"split_batches": True}
     finally:
         process.is_joining = False
-
-
-def _end_check_with(replica: Spread) -> None:
-    """End the check if the loop of `replica` ends first, because the program is about to save its model."""
-    from anabranch.integrations.checking.feed import CheckedFeed
-
-    course = cast(CheckedFeed, get_progress(replica).feed).course
-    course.job = replace(course.job, strategy=process.own_strategy)
-    call_at_end(replica, lambda error: None if error else course.end())
 
 
 def _end_job(error: BaseException | None) -> None:

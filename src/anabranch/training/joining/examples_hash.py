@@ -101,7 +101,7 @@ def _add_hashes(examples: Examples) -> int:
     total = 0
     for tensors in _iter_samples(examples):
         values = torch.cat([x.reshape(len(x), -1).double() for x in tensors], 1).numpy().view(np.uint64)
-        factors = np.random.default_rng(0).integers(1 << 64, size=values.shape[1], dtype=np.uint64)
+        factors = np.random.default_rng(0).integers(1 << 64, size=(values.shape[1],), dtype=np.uint64)
         hashes = (values ^ values >> _HALF) @ (factors | np.uint64(1))
         total += int(((hashes ^ hashes >> _HALF) * factors[0]).sum())  # A sum of linear hashes would miss a swap.
     return total % _MODULUS
