@@ -8,7 +8,7 @@ import sys
 import psutil
 import pytest
 import torch
-from launched import HERE, PYTHON, UNCHECKED, make_starter
+from launched import HERE, LOOPBACK, PYTHON, UNCHECKED, make_starter
 from site_threads import wait_until
 
 from anabranch.launcher.folder import JobFolder
@@ -112,7 +112,7 @@ def test_coordinator_stays_for_the_other_site_and_the_same_command_brings_the_ho
     children = psutil.Process(host.process.pid).children()
     next(each for each in children if "--epochs" in each.cmdline()).kill()
     host.await_text("the coordinator stays for site2")
-    again = start(*command[:1], *command[3:])
+    again = start(*command[:1], *command[1 + len(UNCHECKED) :])
     again.await_text("with the state of site2")
     (tmp_path / "slow").unlink()
     friend.finish()
@@ -126,7 +126,7 @@ def test_coordinator_stays_for_the_other_site_and_the_same_command_brings_the_ho
 
 def test_job_at_a_coordinator_elsewhere_outlives_the_host(start, tmp_path):
     (tmp_path / "slow").touch()
-    hub = start("coordinator", "--keys", "keys", *UNCHECKED, place="hub")
+    hub = start("coordinator", "--keys", "keys", *LOOPBACK, place="hub")
     hub.await_text("SHA-256")
     address = re.search(r"Listening on (\S+)\.", hub.output)[1]
     for name in ("east", "west"):

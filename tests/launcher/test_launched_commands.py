@@ -195,7 +195,7 @@ def test_same_command_prints_the_same_tokens_and_other_commands_find_the_job(sta
     first.finish(143)
     assert main(["status"]) == 1
     assert "This folder's job is not running" in capsys.readouterr().err
-    second = start(*command[:3], "--", *WAITING)  # The job remembers where it listens.
+    second = start(*command[:4], "--", *WAITING)  # The job remembers where it listens.
     second.await_text("waiting\n")
     assert second.read_token() == token.reveal()
     assert "as site3" in first.output

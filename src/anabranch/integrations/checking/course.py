@@ -198,7 +198,8 @@ class Course:
         comparison = Comparison(None, *measure_distance(torch.stack(self._parts), torch.stack(self._wholes)), noise)
         limit = self.sampler.find_limit(noise)
         verdict: Verdict = "hidden" if noise > _HIDING_NOISE and self.sampler.is_noisy(noise) else "same"
-        cause, remedy = "", ""
+        cause = ""
+        remedy = ""
         if comparison.difference > limit:
             verdict = "different"
             cause, remedy = self._explain(comparison)
