@@ -142,6 +142,7 @@ def parse_as_command(name: str, arguments: Sequence[str]) -> None:
         mock.patch.object(tyro, "cli", parse_and_stop),
         mock.patch("anabranch.cli.host.host_job", side_effect=Parsed),
         mock.patch("anabranch.cli.join.join_job", side_effect=Parsed),
+        mock.patch("anabranch.cli.check.run_check", side_effect=Parsed),
         suppress(Parsed),
     ):
         _run_command([name, *arguments])
