@@ -40,22 +40,22 @@ def main(arguments: Sequence[str]) -> int:
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
         return join_job(arguments[0], options, command)
     token = None if "--help" in others else read_hosted_token(arguments[0])
-    own, of_train = _split_options(others)
+    of_launcher, of_train = _split_options(others)
     if token is None or (of_train and _names_data(of_train)):
         return _train(others, [*arguments[:1]])
-    options = parse_plain_options(JoinOptions, own, "anabranch join", DESCRIPTION)
+    options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)
     restart = ["--overwrite"] if options.new else []
     return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
 
 
 def _split_options(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return those of the `arguments` that the launcher reads, and those of `anabranch train`."""
-    own = list[str]()
+    of_launcher = list[str]()
     others = list[str]()
     for before, word in pairwise(["", *arguments]):
-        is_own = before == "--join" or word.partition("=")[0] in ("--join", "--yes", "--new", "--allow-other-steps")
-        (own if is_own else others).append(word)
-    return own, others
+        is_read = before == "--join" or word.partition("=")[0] in ("--join", "--yes", "--new", "--allow-other-steps")
+        (of_launcher if is_read else others).append(word)
+    return of_launcher, others
 
 
 def _parse(arguments: Sequence[str]) -> "TrainArguments":

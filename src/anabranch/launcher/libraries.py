@@ -27,12 +27,12 @@ def list_versions() -> dict[str, str]:
 
 def compare_versions(hosts: Mapping[str, str], *, is_train: bool) -> None:
     """Say which libraries differ from the `hosts`, and how to install those. Only known names are shown."""
-    own = list_versions()
+    installed = list_versions()
     if (release := hosts.get("anabranch", __version__)) != __version__:
         say(f"The host has Anabranch {release}, and this machine {__version__}. All sites need the same release.")
     names = [name for name in _OF_TRAIN + (() if is_train else _OF_TOOLS) if name in hosts]
-    if differing := [name for name in names if own.get(name) != hosts[name]]:
-        phrases = [f"{name} {hosts[name]} (here {own.get(name, 'missing')})" for name in differing]
+    if differing := [name for name in names if installed.get(name) != hosts[name]]:
+        phrases = [f"{name} {hosts[name]} (here {installed.get(name, 'missing')})" for name in differing]
         pins = " ".join(shell_quote(f"{name}=={hosts[name]}") for name in differing)
         say(
             f"The host has {format_name_list(phrases, len(phrases))}. If the job uses those, install the same:",

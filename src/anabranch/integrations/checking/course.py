@@ -178,11 +178,10 @@ class Course:
                 seconds.append(outcome.seconds)
             self._start += outcome.batches
 
-    def _summarize(self, seconds: Sequence[float]) -> float:
-        """Return the typical one of a share's `seconds`. A machine's speed drifts, so only those of a round compare."""
-        wholes = self._seconds[1]
-        ratios = [share / whole for share, whole in zip(seconds, wholes, strict=True)]
-        return statistics.median(wholes) * statistics.median(ratios)
+    def _make_share(self, machines: int) -> TimedShare:
+        counts = self._divide_equally(machines)
+        seconds = summarize_share(self._seconds[machines], self._seconds[1], counts[0] / sum(counts))
+        return TimedShare(machines, len(counts), seconds)
 
     # The report.
 
@@ -203,11 +202,7 @@ class Course:
         if comparison.difference > limit:
             verdict = "different"
             cause, remedy = self._explain(comparison)
-        shares = (
-            TimedShare(machines, len(self._divide_equally(machines)), self._summarize(seconds))
-            for machines, seconds in self._seconds.items()
-            if seconds
-        )
+        shares = [self._make_share(machines) for machines, seconds in self._seconds.items() if seconds]
         return CheckReport(
             verdict,
             cause,
@@ -240,8 +235,22 @@ class Course:
         end_check(self._make_report())
 
 
+def summarize_share(seconds: Sequence[float], batch_seconds: Sequence[float], fraction: float) -> float:
+    """Return the typical one of the `seconds` for that `fraction` of a batch, which took `batch_seconds` beside each.
+
+    A machine's speed drifts, so only the times of one round compare. Noise and caches can make a share faster than its
+    fraction, which is not worth a promise.
+
+    Example:
+        >>> summarize_share([1.2, 2.4, 1.5], [2.0, 4.0, 2.0], 0.5), summarize_share([0.9], [2.0], 0.5)
+        (1.2, 1.0)
+    """
+    ratios = [share / batch for share, batch in zip(seconds, batch_seconds, strict=True)]
+    return statistics.median(batch_seconds) * max(fraction, statistics.median(ratios))
+
+
 def end_check(report: CheckReport) -> NoReturn:
-    """Hand in `report`, and wait for the launcher to kill the command. An exit would let it save, or go on."""
+    """Hand in `report`, and wait for the launcher to kill the command. An exit would let it save, or continue."""
     if get_launcher_rank() == 0:
         hosted = HostedSite.read()
         replace(report, outputs=tuple(process.outputs)).write(hosted)
