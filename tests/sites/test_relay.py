@@ -7,10 +7,12 @@ import json
 import re
 import socket
 import ssl
+import sys
 import threading
 import traceback
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -24,8 +26,9 @@ from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.transport.relay import client, link, messages, port, server
-from anabranch.sites.transport.relay.dialer import DialError, fetch_status, open_websocket
+from anabranch.sites.transport.relay.dialer import DialError, fetch_status, open_lane, open_websocket
 from anabranch.sites.transport.relay.keys import SERVER_NAME
+from anabranch.sites.transport.relay.local import describe_listener, listening_locally
 from anabranch.utils.platforms import raise_open_file_limit
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
@@ -78,6 +81,30 @@ def test_update_of_many_parts_crosses_several_lanes_bitwise(relay, monkeypatch):
     direct, relayed = (get_weights(train_in_order(place, 3, steps=4, width=40_000)) for place in (Coordinator(), relay))
     assert torch.equal(direct, relayed)
     wait_until(lambda: relay.server.status["relay"]["relayed_bytes"] > 4 * direct.nbytes)
+
+
+@pytest.mark.core
+@pytest.mark.skipif(sys.platform == "win32", reason="needs Unix sockets")
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_lanes_take_the_local_socket_if_it_works_and_give_the_same_weights(is_removed, relay, monkeypatch):
+    schemes = {messages.LANE_PATH: set(), messages.CONTROL_PATH: set()}
+    admit = server.RelayServer._admit
+
+    def note_and_admit(self, request, invitation):
+        schemes[request.path].add(request.scheme)
+        return admit(self, request, invitation)
+
+    monkeypatch.setattr(server.RelayServer, "_admit", note_and_admit)
+    with listening_locally(relay.keys.read_fingerprint()) as listener:
+        relay.stop()
+        relay.start(listener)
+        monkeypatch.setenv(*describe_listener(listener).popitem())
+        if is_removed:
+            Path(listener.getsockname()).unlink()
+        direct, relayed = (get_weights(train_in_order(x, 2, steps=4, width=40_000)) for x in (Coordinator(), relay))
+        relay.stop()
+    assert torch.equal(direct, relayed)
+    assert schemes == {messages.LANE_PATH: {"https" if is_removed else "http"}, messages.CONTROL_PATH: {"https"}}
 
 
 class RunningJob:
@@ -240,6 +267,23 @@ def test_oversized_and_invalid_messages_end_only_their_own_connection(relay):
         asyncio.run(send(messages.LANE_PATH, control[1] | {"name": relay.server._hub.job.group, "lane": "0"}, b""))
     job.finish()
     assert relay.server.status["relay"]["refusals"]["message"] == len(cases)
+
+
+@pytest.mark.parametrize("frame", [b"\xff" * messages.HEADER_BYTES, messages.FrameHeader(7, 0, 1, 0, 0).pack()])
+def test_invalid_frame_of_a_member_ends_only_its_own_lane(frame, relay):
+    job = RunningJob(relay)
+    state = relay.server._hub.job
+    query = {"process": f"{state.members[0]}#0", "name": state.group, "lane": "9"}
+
+    async def send():
+        async with open_lane(relay.make_relay("0"), messages.LANE_PATH, query, scale_timeout(10)) as lane:
+            await lane.send(messages.SIGNAL_FRAME + frame)
+            await asyncio.wait_for(lane.receive(), scale_timeout(10))
+
+    with pytest.raises(ConnectionError):
+        asyncio.run(send())
+    job.finish()
+    assert relay.server.status["relay"]["refusals"]["message"] == 1
 
 
 def is_closed(connection):

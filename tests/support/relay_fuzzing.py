@@ -19,7 +19,7 @@ from anabranch.sites.monitoring.monitor import JobMonitor
 from anabranch.sites.transport.base import BaseConnections
 from anabranch.sites.transport.relay import pages
 from anabranch.sites.transport.relay.hub import Hub, Session
-from anabranch.sites.transport.relay.messages import MAX_PART_BYTES, FrameHeader, Malformed, parse_process
+from anabranch.sites.transport.relay.messages import MAX_PART_BYTES, SIGNAL_FRAME, FrameHeader, Malformed, parse_process
 from anabranch.sites.transport.relay.streams import MAX_EARLY, Streams
 from anabranch.sites.transport.relay.switch import End, Switch
 from anabranch.sites.transport.relay.tokens import Token
@@ -140,7 +140,7 @@ def reject_constant(name):
 
 def draw_frame(rng):
     header = FrameHeader(rng.choice([0, 0, 0, 1, 7]), *rng.choices(range(4), k=2), rng.randrange(2), rng.randrange(200))
-    frame = header.pack() + bytes(rng.choice([0, 0, 8, 8, MAX_PART_BYTES + 1]))
+    frame = header.pack(bytes(rng.choice([0, 0, 8, 8, MAX_PART_BYTES + 1])))
     return rng.choice([frame, frame, frame, frame[: rng.randrange(17)], rng.randbytes(rng.randrange(40))])
 
 
@@ -150,7 +150,7 @@ async def fuzz_frames(rng, counts):
     for site in SITES:
 
         async def deliver(frame, site=site):
-            if frame:
+            if frame != SIGNAL_FRAME:
                 assert FrameHeader.pack(FrameHeader(0, SITES.index(sender), 0, 0, 0))[1:3] == frame[1:3]
                 counts["forwarded"] += 1
                 streams[site].accept(frame)

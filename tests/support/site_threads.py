@@ -58,10 +58,10 @@ class RelayCoordinator:
         self.start()
         self.address = f"https://127.0.0.1:{self.port}"
 
-    def start(self):
+    def start(self, local_listener=None):
         listener = socket.create_server(("127.0.0.1", self.port), backlog=4096)
         self.port = listener.getsockname()[1]
-        self.server = RelayServer(listener, self.keys)
+        self.server = RelayServer(listener, self.keys, local_listener=local_listener)
 
     def stop(self):
         self.server.close()

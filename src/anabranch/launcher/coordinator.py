@@ -15,8 +15,10 @@ from anabranch.sites import (
     JobLog,
     RelayServer,
     Token,
+    describe_listener,
     format_host,
     listen,
+    listening_locally,
     normalize_relay_address,
     parse_relay_address,
     read_token,
@@ -44,9 +46,14 @@ def find_listening_address(address: str) -> str:
 
 
 class HostCoordinator:
-    """The coordinator of the job in `folder`. An earlier `host` of that job may still run it for the other sites."""
+    """The coordinator of the job in `folder`. An earlier `host` of that job may still run it for the other sites.
+
+    Attributes:
+        environment: The variables with which this machine's sites find its private socket, if it has one.
+    """
 
     def __init__(self, folder: JobFolder) -> None:
+        self.environment = dict[str, str]()
         self._folder = folder
         self._undo = ExitStack()
         self._server: RelayServer | None = None
@@ -63,9 +70,12 @@ class HostCoordinator:
             raise_open_file_limit()
             listener = undo.enter_context(_open_port(record.listen or (f"{LOOPBACK}:0" if is_private else None)))
             host, port = listener.getsockname()[:2]
-            self._folder.keys.prepare()
+            keys = self._folder.keys
+            keys.prepare()
+            local_listener = undo.enter_context(listening_locally(keys.read_fingerprint()))
+            self.environment = describe_listener(local_listener)
             self._server = undo.enter_context(
-                closing(RelayServer(listener, self._folder.keys, self._folder.read_shared))
+                closing(RelayServer(listener, keys, self._folder.read_shared, local_listener))
             )
             self._undo.enter_context(undo.pop_all())
         hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]

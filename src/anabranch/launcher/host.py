@@ -159,8 +159,8 @@ def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, Jo
             raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
         return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
     if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
-        kept = {name: getattr(record, name) for name in ("address", "listen", "invited_address", "sends_nothing")}
-        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **kept)
+        earlier = {name: getattr(record, name) for name in ("address", "listen", "invited_address", "sends_nothing")}
+        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **earlier)
     if record.command != command and not options.resume:
         raise UsageError(
             f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
@@ -318,7 +318,7 @@ class _Host:
             output_name="" if is_first else name,
             allows_other_steps=options.allow_other_steps,
         )
-        environment = _bypass_proxy(self._local_address) if self._coordinator else {}
+        environment = _bypass_proxy(self._local_address) | self._coordinator.environment if self._coordinator else {}
         if options.try_sites:
             environment |= _share_machine(options.try_sites)
         log = None if is_first else self._undo.enter_context(self._get_log(name).open("wb"))

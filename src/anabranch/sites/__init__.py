@@ -87,6 +87,7 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
     from anabranch.sites.transport.relay.files import FileChanged, SharedFiles, fetch_files, fetch_offer
     from anabranch.sites.transport.relay.keys import KeyFolder
+    from anabranch.sites.transport.relay.local import describe_listener, listening_locally
     from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile, find_name_problem, hash_file
     from anabranch.sites.transport.relay.reaching import (
         NoAddressAnswers,
@@ -181,6 +182,7 @@ __all__ = [
     "count_work",
     "describe_balance",
     "describe_gain",
+    "describe_listener",
     "describe_shares",
     "divide_batch",
     "divide_equally",
@@ -204,6 +206,7 @@ __all__ = [
     "is_neutral_option",
     "is_relay_address",
     "listen",
+    "listening_locally",
     "locate_share",
     "make_definition_error",
     "make_token",
@@ -253,6 +256,7 @@ export_lazily(
         "sites.transport.addresses": "DEFAULT_PORT check_address listen",
         "sites.transport.relay.dialer": "DialError fetch_status",
         "sites.transport.relay.keys": "KeyFolder",
+        "sites.transport.relay.local": "describe_listener listening_locally",
         "sites.transport.relay.server": "RelayServer",
         "sites.transport.relay.reaching": "NoAddressAnswers choose_address find_token_address reach_coordinator "
         "resolve_token",

@@ -152,6 +152,21 @@ def make_file_private(stream: IO[str]) -> None:
                 os.fchmod(stream.fileno(), 0o600)
 
 
+def is_private_folder(path: Path) -> bool:
+    """Return whether `path` is known to be a folder that only this user can enter. On Windows, it never is."""
+    with suppress(OSError):
+        status = path.lstat()
+        return not IS_WINDOWS and status.st_uid == os.getuid() and status.st_mode & 0o170077 == stat.S_IFDIR
+    return False
+
+
+def listen_at_path(path: Path) -> socket.socket:
+    """Return a socket that listens at `path`, or raise an `OSError`."""
+    if IS_WINDOWS:
+        raise OSError(errno.EAFNOSUPPORT, "Windows has no such sockets.")
+    return socket.create_server(str(path), family=socket.AF_UNIX)  # type: ignore[arg-type]
+
+
 def is_root() -> bool:
     """Return whether this process runs as the POSIX user root."""
     return not IS_WINDOWS and os.geteuid() == 0

@@ -8,6 +8,7 @@ from functools import partial
 from itertools import accumulate
 from typing import Any, Protocol, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -186,11 +187,12 @@ class SiteMean:
     ) -> _Part:
         """Return the weighted mean of what `route` carries of `x`. Without a route, the site is alone."""
         slices = route.locate(self._span, len(x)) if route else [slice(0, len(x))]
-        values = torch.empty(sum(each.stop - each.start for each in slices), dtype=x.dtype, device="cpu")
-        with self._group.input_lock:
-            _gather(values, x, slices)
-        if weight != 1:
-            values = values.mul_(weight) if weight else values.zero_()
+        values = _allocate(sum(each.stop - each.start for each in slices), x.dtype)
+        if weight:
+            with self._group.input_lock:
+                _gather(values, x, slices, weight)
+        else:  # The input may not be finite.
+            values.zero_()
         codec = self._codec
         if codec is None or not (route or keeps_messages):
             if route and len(values):
@@ -222,10 +224,20 @@ def _pair_slices(packed: Tensor, x: Tensor, slices: Sequence[slice]) -> Iterator
     return zip(pieces, (x[each] for each in slices), strict=True)
 
 
-def _gather(out: Tensor, x: Tensor, slices: Sequence[slice]) -> Tensor:
-    """Fill `out` with the `slices` of `x`, and return it."""
+def _allocate(length: int, dtype: torch.dtype) -> Tensor:
+    """Return an empty host tensor. NumPy asks Linux for huge pages, without which filling it takes twice as long."""
+    if not length:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.from_numpy(np.empty(length * dtype.itemsize, np.uint8)).view(dtype)
+
+
+def _gather(out: Tensor, x: Tensor, slices: Sequence[slice], factor: float = 1) -> Tensor:
+    """Fill `out` with the `slices` of `x` times `factor`, and return it."""
     for target, source in _pair_slices(out, x, slices):
-        target.copy_(source)
+        if factor == 1:
+            target.copy_(source)
+        else:
+            torch.mul(source, factor, out=target)
     return out
 
 

@@ -1,11 +1,12 @@
 """The path for sites on the open internet: the coordinator relays everything over one TLS port.
 
-Sites connect only outward, by WebSocket. Each process has one *control* connection for events and heartbeats. For the
-data, the members open a few more, the *lanes*, which all of their peers share.
+Sites connect only outward. Each process has one *control* connection, a WebSocket, for events and heartbeats. For the
+data, the members open a few more connections, the *lanes*, which all of their peers share.
 
     tokens.py     a token, and the address at which it is used
     reaching.py   the choice among a token's addresses
     messages.py   the limits, and the parsers of all that a site sends
+    frames.py     either end of a lane, and local.py the socket for those that stay on one machine
 
     dialer.py     a site's requests: the pinned certificate, the proxy, and the causes of a failure
     client.py     `RelayClient`: the control connection

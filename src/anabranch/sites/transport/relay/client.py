@@ -19,7 +19,7 @@ from anabranch.sites.log.job import get_name, parse_job
 from anabranch.sites.transport.base import BasePeers
 from anabranch.sites.transport.client import IDLE_SECONDS, JobClient
 from anabranch.sites.transport.relay import messages
-from anabranch.sites.transport.relay.dialer import DialError, UnusableProxy, open_websocket
+from anabranch.sites.transport.relay.dialer import Dial, DialError, UnusableProxy, open_websocket
 from anabranch.sites.transport.relay.tokens import Relay
 
 T = TypeVar("T")
@@ -61,8 +61,8 @@ class RelayClient(JobClient):
         self._workers.start(self._run)
 
     @asynccontextmanager
-    async def connect(self, path: str, query: Mapping[str, str]) -> AsyncIterator[ClientWebSocketResponse]:
-        """Yield a WebSocket to `path` at the relay, or raise a `DialError`. Only the client's thread may call this.
+    async def connect(self, dial: Dial[T], path: str, query: Mapping[str, str]) -> AsyncIterator[T]:
+        """Yield what `dial` opens to `path` at the relay, or raise a `DialError`. Only the client's thread may call it.
 
         A slow name server or proxy delays every try, and does not show in the round trip. So each try may take twice
         as long as the previous one took.
@@ -71,7 +71,7 @@ class RelayClient(JobClient):
         limit = min(max(least_seconds, 2 * self._last_dial_seconds), _MAX_DIAL_SECONDS)
         began = self.system.now()
         try:
-            async with open_websocket(self.coordinator, path, query, limit) as connection:
+            async with dial(self.coordinator, path, query, limit) as connection:
                 self._last_dial_seconds = self.system.now() - began
                 yield connection
         except DialError:
@@ -140,7 +140,7 @@ class RelayClient(JobClient):
         """Connect after a `pause`, and exchange messages until the connection ends."""
         await asyncio.sleep(pause)
         try:
-            async with self.connect(messages.CONTROL_PATH, {"process": self.process}) as connection:
+            async with self.connect(open_websocket, messages.CONTROL_PATH, {"process": self.process}) as connection:
                 if self._conversation:
                     self._conversation.cancel()
                 self._conversation = asyncio.current_task()

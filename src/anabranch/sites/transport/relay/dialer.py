@@ -9,19 +9,25 @@ import socket
 import ssl
 import urllib.request
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import aiohttp
 from aiohttp import ClientWebSocketResponse
 
 from anabranch.sites.transport.relay import messages
+from anabranch.sites.transport.relay.frames import FrameConnection
+from anabranch.sites.transport.relay.local import find_local_socket
+from anabranch.sites.transport.relay.port import abort
 from anabranch.sites.transport.relay.tokens import Relay
 from anabranch.utils.formatting import describe_socket_error
 
 T = TypeVar("T")
 Cause = Literal["port", "proxy", "certificate", "token", "busy", "stale"]
+Dial = Callable[[Relay, str, Mapping[str, str], float], AbstractAsyncContextManager[T]]
+"""The type of `open_websocket` and `open_lane`."""
 
 _MAX_ANSWER_BYTES = 16 << 20
 _CLOSING_TURNS = 10  # of the event loop, in which asyncio closes a socket that has ended
@@ -102,6 +108,34 @@ async def open_websocket(
             await connection.close()
 
 
+@asynccontextmanager
+async def open_lane(
+    relay: Relay, path: str, query: Mapping[str, str], seconds: float
+) -> AsyncIterator[FrameConnection]:
+    """Like `open_websocket`, for frames. The relay sends none until it has received the first."""
+
+    async def take_over(call: _Call) -> FrameConnection:
+        request = call.session.get(
+            f"{call.url}{path}", params=query, headers=call.headers, raise_for_status=True, allow_redirects=False
+        )
+        response = await undo.enter_async_context(request)
+        if response.connection is None or (transport := response.connection.transport) is None:
+            raise ConnectionResetError
+        undo.callback(abort, transport)
+        return FrameConnection(transport)
+
+    async def dial(local_socket: Path | None) -> FrameConnection:
+        call = await undo.enter_async_context(aclosing(_Call(relay, local_socket)))
+        return await call.run(take_over(call), seconds)
+
+    async with AsyncExitStack() as undo:
+        connection = None
+        if local_socket := find_local_socket(relay.token.fingerprint):
+            with suppress(DialError):
+                connection = await dial(local_socket)
+        yield connection or await dial(None)
+
+
 async def fetch_status(relay: Relay, seconds: float) -> dict[str, Any]:
     """Return the status of the job at `relay`. Raise a `DialError` if it has not arrived after `seconds`."""
 
@@ -127,10 +161,11 @@ async def probe(relay: Relay, seconds: float) -> Relay:
 
 
 class _Call:
-    """One request to `relay`. It has a `session` of its own, so that its connection can be aborted."""
+    """One request to `relay`, or to its `local_socket`. It has a `session` of its own, so that it can be aborted."""
 
-    def __init__(self, relay: Relay) -> None:
-        self._proxy = find_proxy(relay)
+    def __init__(self, relay: Relay, local_socket: Path | None = None) -> None:
+        self.url = "http://localhost" if local_socket else str(relay)
+        self._proxy = None if local_socket else find_proxy(relay)
         if self._proxy and (kind := self._proxy.partition("://")[0].lower()) != "http":
             variable = "HTTPS_PROXY" if "https" in urllib.request.getproxies() else "ALL_PROXY"
             raise UnusableProxy("proxy", f"{variable} begins with {kind[:10]}://, but only an http:// proxy works")
@@ -138,12 +173,13 @@ class _Call:
         self._is_accepted = False
         # Only the request may carry these. aiohttp sends the headers of a session to the proxy too, in clear.
         self.headers = {"Authorization": f"Bearer {relay.token.secret}"}
-        pin = aiohttp.Fingerprint(relay.token.fingerprint)
-        self.session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=pin, socket_factory=self._make_socket),
-            timeout=aiohttp.ClientTimeout(),
-            proxy=self._proxy,
-        )
+        connector: aiohttp.BaseConnector
+        if local_socket:
+            connector = aiohttp.UnixConnector(str(local_socket))
+        else:
+            pin = aiohttp.Fingerprint(relay.token.fingerprint)
+            connector = aiohttp.TCPConnector(ssl=pin, socket_factory=self._make_socket)
+        self.session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(), proxy=self._proxy)
 
     async def run(self, request: Awaitable[T], seconds: float) -> T:
         """Return the result of `request`, or raise a `DialError` if it fails or takes more than `seconds`."""

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import torch
-from aiohttp import ClientWebSocketResponse, WSMsgType
 from torch import Tensor
 
 from anabranch.comm.base import Request, RequestGroup
@@ -15,12 +14,13 @@ from anabranch.sites.log.job import Job
 from anabranch.sites.transport.base import BaseConnections
 from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.client import RelayClient
-from anabranch.sites.transport.relay.dialer import DialError
+from anabranch.sites.transport.relay.dialer import DialError, open_lane
+from anabranch.sites.transport.relay.frames import FrameConnection
 from anabranch.sites.transport.relay.streams import Streams
 
 _CLOSED = "The connections to the other sites were closed."
 _RETRY_SECONDS = 0.2
-_IDLE_TIMEOUTS = 2  # after which a ping keeps NATs and proxies from forgetting a lane
+_IDLE_TIMEOUTS = 2  # after which a signal keeps NATs and proxies from forgetting a lane
 _SMALL_TAG = 2**32 - 1
 
 
@@ -70,7 +70,7 @@ class RelayConnections(BaseConnections):
         try:
             while True:
                 try:
-                    async with client.connect(messages.LANE_PATH, query) as lane:
+                    async with client.connect(open_lane, messages.LANE_PATH, query) as lane:
                         client.update_status(lane_problem="")
                         await self._read(lane)
                     return
@@ -86,37 +86,39 @@ class RelayConnections(BaseConnections):
             self._lanes = [each for each in self._lanes if each is not asyncio.current_task()]
             self._cancel_lanes()
 
-    async def _read(self, lane: ClientWebSocketResponse) -> None:
+    async def _read(self, lane: FrameConnection) -> None:
         is_complete = asyncio.Event()
         writing = self._client.spawn(self._write(lane, is_complete))
         try:
-            while (message := await lane.receive()).type == WSMsgType.BINARY:
-                if message.data:
-                    self._streams.accept(message.data)
-                else:  # All sites have connected.
-                    is_complete.set()
+            with suppress(ConnectionError):
+                while frame := await lane.receive():
+                    if frame == messages.SIGNAL_FRAME:
+                        is_complete.set()
+                    else:
+                        self._streams.accept(frame)
         finally:
             writing.cancel()
 
-    async def _write(self, lane: ClientWebSocketResponse, is_complete: asyncio.Event) -> None:
+    async def _write(self, lane: FrameConnection, is_complete: asyncio.Event) -> None:
         with suppress(ConnectionError):
+            await lane.send(messages.SIGNAL_FRAME)
             await self._wait(lane, is_complete)
             while True:
                 if (frame := self._streams.take_frame()) is None:
                     self._has_frames.clear()
                     await self._wait(lane, self._has_frames)
                 else:
-                    await lane.send_bytes(frame)
+                    await lane.send(frame)
                     await asyncio.sleep(0)  # The lanes take turns, and one that is full is passed over.
 
-    async def _wait(self, lane: ClientWebSocketResponse, event: asyncio.Event) -> None:
-        """Wait until `event` has been set, and keep `lane` alive. Answers queue behind data, so none is expected."""
+    async def _wait(self, lane: FrameConnection, event: asyncio.Event) -> None:
+        """Wait until `event` has been set, and keep `lane` alive."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_IDLE_TIMEOUTS * self._client.timeout):
                     await event.wait()
                 return
-            await lane.ping()
+            await lane.send(messages.SIGNAL_FRAME)
 
 
 class RelayLink(LongLink):

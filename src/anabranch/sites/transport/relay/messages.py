@@ -7,8 +7,8 @@ A control connection carries JSON text. A site sends objects with one of these "
     settings   the "digest" and the "text" of a job's definition, and its version of the "protocol"
     bye        nothing: the process leaves
 
-The relay answers each beat with the other sites' beats, and sends the job whenever that changes. A lane carries binary
-frames, each with a `FrameHeader`. The relay reads only that, and forwards the frame unchanged.
+The relay answers each beat with the other sites' beats, and sends the job whenever that changes. A lane begins with
+an HTTP request, and then carries frames, each with a `FrameHeader`. The relay reads only that, and forwards the frame.
 """
 
 import json
@@ -53,10 +53,10 @@ MAX_PART_BYTES = 256 << 10
 
 MAX_LANES = 64
 
-DATA, CREDIT = range(2)
+DATA, CREDIT, SIGNAL = range(3)
 """The kinds of frames."""
 
-_HEADER = struct.Struct("<BHHIQ")
+_HEADER = struct.Struct("<BHHIQI")  # the fields of a `FrameHeader`, and the size of the payload
 HEADER_BYTES = _HEADER.size
 MAX_FRAME_BYTES = HEADER_BYTES + MAX_PART_BYTES
 
@@ -83,16 +83,28 @@ class FrameHeader(NamedTuple):
     tag: int
     number: int
 
-    def pack(self) -> bytes:
-        """Return the header as it is sent."""
-        return _HEADER.pack(*self)
+    def pack(self, payload: bytes | memoryview = b"") -> bytes:
+        """Return the frame with this header and that `payload`."""
+        return _HEADER.pack(*self, len(payload)) + payload
 
 
-def parse_frame(frame: bytes, sites: int) -> FrameHeader:
+SIGNAL_FRAME = FrameHeader(SIGNAL, 0, 0, 0, 0).pack()
+"""The frame that a site sends first in a lane and when idle, and that the relay sends once all sites have connected."""
+
+
+def measure_frame(start: bytes | memoryview) -> int:
+    """Return the size of the frame whose header is at the `start`, or raise `Malformed`."""
+    size: int = HEADER_BYTES + _HEADER.unpack_from(start)[-1]
+    if size > MAX_FRAME_BYTES:
+        raise Malformed(f"a frame of {size:,} bytes")
+    return size
+
+
+def parse_frame(frame: bytes | memoryview, sites: int) -> FrameHeader:
     """Return the header of a `frame` between two of that number of `sites`, or raise `Malformed`."""
-    if not HEADER_BYTES <= len(frame) <= MAX_FRAME_BYTES:
+    if len(frame) < HEADER_BYTES or len(frame) != measure_frame(frame):
         raise Malformed(f"a frame of {len(frame):,} bytes")
-    header = FrameHeader(*_HEADER.unpack_from(frame))
+    header = FrameHeader(*_HEADER.unpack_from(frame)[:-1])
     if header.kind not in (DATA, CREDIT) or (header.kind == CREDIT and len(frame) > HEADER_BYTES):
         raise Malformed("a frame of an unknown kind")
     if header.source == header.target or max(header.source, header.target) >= sites:

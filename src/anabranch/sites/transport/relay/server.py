@@ -20,6 +20,7 @@ from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import REVOKED, JobMonitor, Status
 from anabranch.sites.transport.relay import messages, pages
 from anabranch.sites.transport.relay.files import SharedFiles, serve_files
+from anabranch.sites.transport.relay.frames import FrameConnection
 from anabranch.sites.transport.relay.hub import Hub, Session
 from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
 from anabranch.sites.transport.relay.messages import Malformed
@@ -37,6 +38,7 @@ CONNECTIONS_PER_PROCESS = 8
 
 _TICK_SECONDS = 0.2
 _LOAD_SECONDS = 3.0
+_GREETING_SECONDS = 30.0
 _HIGH_LOAD = 0.85  # of the one core that the relay can use
 _LOW_LOAD = 0.4
 _MAX_SLOWDOWN = 4
@@ -79,15 +81,21 @@ class _Guest:
 class RelayServer:
     """A coordinator that serves the socket `listener` with the `keys`, in a thread of its own.
 
-    It offers its sites whatever `read_shared` returns. No message can change that.
+    It offers its sites whatever `read_shared` returns. No message can change that. It also serves a `local_listener`,
+    without TLS, which only its own user may be able to reach.
 
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
     """
 
     def __init__(
-        self, listener: socket.socket, keys: KeyFolder, read_shared: Callable[[], SharedFiles | None] = lambda: None
+        self,
+        listener: socket.socket,
+        keys: KeyFolder,
+        read_shared: Callable[[], SharedFiles | None] = lambda: None,
+        local_listener: socket.socket | None = None,
     ) -> None:
+        self._local_listener = local_listener
         self._read_shared = read_shared
         self._listener = listener
         self._keys = keys
@@ -132,6 +140,9 @@ class RelayServer:
         server = web.Server(self._handle, handler_cancellation=True, access_log=None, logger=quiet, **limits)
         self._port = Port(self._listener, self._context, server, self._refusals)
         accepting = asyncio.create_task(self._port.serve())
+        local = None
+        if self._local_listener:
+            local = await asyncio.get_running_loop().create_unix_server(server, sock=self._local_listener)
         try:
             while not self._is_closing:
                 if (await asyncio.wait([accepting], timeout=_TICK_SECONDS))[0]:
@@ -142,6 +153,8 @@ class RelayServer:
                 self._hub.tick()
         finally:
             accepting.cancel()
+            if local:
+                local.close()
             for guest in self._guests:
                 guest.abort()
             await asyncio.sleep(0.01)  # The transports close in the next turns of the loop.
@@ -230,7 +243,7 @@ class RelayServer:
             raise _Refusal("full" if error.errno in (errno.EMFILE, errno.ENFILE) else "keys") from None
 
     def _admit(self, request: web.BaseRequest, invitation: Invitation) -> _Guest:
-        """Return the guest for a `request` that opens a WebSocket, or refuse it."""
+        """Return the guest for a `request` that opens a WebSocket or a lane, or refuse it."""
         if invitation.is_read_only:
             raise _Refusal("read-only")
         is_of_process = request.path in (messages.CONTROL_PATH, messages.LANE_PATH)
@@ -240,7 +253,7 @@ class RelayServer:
                 raise _Refusal("name")
         except Malformed:
             raise _Refusal("malformed") from None
-        if not web.WebSocketResponse().can_prepare(request):
+        if request.path != messages.LANE_PATH and not web.WebSocketResponse().can_prepare(request):
             raise _Refusal("malformed")
         further = sum(size - 1 for size in self._hub.list_sizes())
         self._port.expected = 2 * further
@@ -273,7 +286,7 @@ class RelayServer:
             )
         return web.Response(status=404, text=f"Not found. Use /, {messages.STATUS_PATH} or /metrics.\n")
 
-    # WebSockets.
+    # WebSockets and lanes.
 
     async def _upgrade(self, guest: _Guest, max_bytes: int) -> web.WebSocketResponse:
         self._port.welcome(guest.request.protocol)
@@ -324,21 +337,31 @@ class RelayServer:
             raise _Refusal("malformed")
         if site not in list_sites(self._hub.job, name):
             raise _Refusal("stale")
-        connection = await self._upgrade(guest, messages.MAX_FRAME_BYTES)
-        end = End(connection.send_bytes, guest.abort)
+        if guest.request.transport is None:
+            raise ConnectionResetError
+        self._port.welcome(guest.request.protocol)
+        connection = FrameConnection(guest.request.transport)
+        response = web.StreamResponse()
+        end = End(connection.send, guest.abort)
         lane = None
         ranks = guest.request.query.get("ranks", "")
         try:
-            if lane := await self._switch.attach(self._hub.job, name, int(number), guest.process, end, ranks):
-                async for frame in self._read(connection, WSMsgType.BINARY):
+            await response.prepare(guest.request)
+            async with asyncio.timeout(_GREETING_SECONDS):  # Until then, the site would read a frame as HTTP.
+                await connection.receive()
+            lane = await self._switch.attach(self._hub.job, name, int(number), guest.process, end, ranks)
+            while lane:
+                if (frame := await connection.receive()) != messages.SIGNAL_FRAME:
                     await self._switch.forward(lane, site, frame)
-        except Malformed as error:
-            await self._reject(connection, error)
+        except Malformed:
+            self._refusals["message"] += 1
+        except (ConnectionError, TimeoutError):
+            pass
         finally:
             if lane:
                 self._switch.detach(lane, site, end)
             guest.abort()
-        return connection
+        return response
 
     async def _serve_echo(self, guest: _Guest) -> web.StreamResponse:
         """Return each frame to its sender, which measures its link in this way."""

@@ -132,12 +132,12 @@ class Streams:
             if not self._ready:
                 return None
             header, part, transfer = self._ready.popleft()
-            frame = header.pack() + part
+            frame = header.pack(part)
             self._count(transfer)
             return frame
 
-    def accept(self, frame: bytes) -> None:
-        """Take a `frame` that has arrived, or raise `Malformed`."""
+    def accept(self, frame: bytes | memoryview) -> None:
+        """Copy a `frame` that has arrived to its place, or raise `Malformed`."""
         header = parse_frame(frame, self.connections.size())
         if header.target != self._rank:
             raise Malformed("a frame for another site")
@@ -154,7 +154,7 @@ class Streams:
             if place := stream.places.pop(header.number, None):
                 self._store(data, *place)
             elif stream.asked <= header.number < stream.asked + MAX_EARLY and header.number not in stream.early:
-                stream.early[header.number] = data
+                stream.early[header.number] = memoryview(bytes(data))
                 self.connections.messages += 1
             else:
                 raise Malformed("a part that was not asked for")

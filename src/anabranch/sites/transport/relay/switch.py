@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from anabranch.sites.log.heartbeats import get_rank
 from anabranch.sites.log.job import Job, get_site
-from anabranch.sites.transport.relay.messages import Malformed, parse_frame
+from anabranch.sites.transport.relay.messages import SIGNAL_FRAME, Malformed, parse_frame
 
 
 class End(NamedTuple):
     """One site's connection in a lane, with the functions that `send` a frame to it, and that `abort` it."""
 
-    send: Callable[[bytes], Awaitable[None]]
+    send: Callable[[bytes | memoryview], Awaitable[None]]
     abort: Callable[[], None]
 
 
@@ -96,7 +96,7 @@ class Switch:
         """Add the connection `end` of `process` to lane `number` of the connections `name`, and return the lane.
 
         `ranks` lists the rank of the lane's process in each site. Default: that of `process` in all.
-        Once it is complete, all its sites get an empty message. Return None if `job` has no place for the connection.
+        Once it is complete, all its sites get a `SIGNAL_FRAME`. Return None if `job` has no place for the connection.
         """
         site = get_site(process)
         sites = list_sites(job, name)
@@ -112,7 +112,7 @@ class Switch:
         lane.ends[site] = end
         for each in list(lane.ends.values()) if lane.is_complete else ():
             with suppress(ConnectionError):
-                await each.send(b"")
+                await each.send(SIGNAL_FRAME)
         return lane
 
     def detach(self, lane: Lane, site: str, end: End) -> None:
@@ -127,7 +127,7 @@ class Switch:
         if not lane.ends:
             self._close(lane)
 
-    async def forward(self, lane: Lane, site: str, frame: bytes) -> None:
+    async def forward(self, lane: Lane, site: str, frame: bytes | memoryview) -> None:
         """Pass on a `frame` that `site` has sent in `lane`, and wait until its receiver can take more."""
         header = parse_frame(frame, len(lane.sites))
         if lane.sites[header.source] != site:
