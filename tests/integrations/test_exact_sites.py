@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.sites import Membership
 from anabranch.sites.protocol import exchange, state_transfer, transfer
 
 schedulefree = pytest.importorskip("schedulefree")
@@ -260,6 +261,25 @@ def test_auto_changes_to_local_steps_in_one_round_when_the_link_becomes_slow(rel
     [step] = {next(x["step"] for x in loop.rounds if x.get("choice", {}).get("every")) for loop in loops}
     assert 10 < step < 20
     assert f"After step {step}, the sites change from exact to local steps" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("slow_steps", "changes"), [(range(30), [4]), ([2], [])], ids=["slow link", "one stall"])
+def test_auto_decides_after_three_rounds_on_a_link_that_is_far_too_slow(slow_steps, changes, relay, monkeypatch):
+    def time_round(step):
+        return 200 if step in slow_steps else 0.001
+
+    def finish_slowly(self, pending):
+        result = finish_round(self, pending)
+        self.waited += time_round(self.last.step)
+        return result
+
+    finish_round = Membership.finish_round
+    # A step takes 60 s. A round's time comes with the next, and that of the first is not reported.
+    site_clock.install(monkeypatch, lambda step: time_round(step - 1) if step > 2 else 0)
+    monkeypatch.setattr(Membership, "finish_round", finish_slowly)
+    loops = [Loop(), Loop()]
+    finish(start_all(relay, loops, "auto", steps=12), shares_optimizer=False)
+    assert [x["step"] for x in loops[0].rounds if x.get("choice", {}).get("every")][:1] == changes
 
 
 @pytest.mark.parametrize("has_two_passes", [False, True])

@@ -3,8 +3,8 @@
 import pytest
 
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
-from anabranch.strategies.multisite.tuner import Review, Sample
-from anabranch.strategies.sync.choice import Conditions, choose, choose_trial
+from anabranch.strategies.multisite.tuner import Review, Sample, measure_round
+from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, predict_step_seconds
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
 DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
@@ -27,6 +27,45 @@ DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
 )
 def test_exact_steps_are_chosen_if_they_are_cheap_or_needed(changes, given, expected):
     assert choose(HOUSE._replace(**changes), given).flags.startswith(expected)
+
+
+@pytest.mark.parametrize("sites", [2, 4])
+@pytest.mark.parametrize("latency", [0.05, 0.1, 0.15, 0.2, 0.22])
+def test_exact_steps_without_a_codec_are_kept_while_they_take_at_most_15_percent_longer(latency, sites):
+    conditions = HOUSE._replace(latency=latency, sites=sites, bytes_per_second=2e7, step_seconds=1.8)
+    local = predict_step_seconds(conditions, choose(conditions._replace(may_be_exact=False)))
+    assert 1.02 * local < predict_step_seconds(conditions, Choice(0, 1, 0, "none")) < 1.15 * local
+    assert choose(conditions).flags == "allreduce --compress none"
+
+
+def test_two_sites_take_local_steps_if_exact_ones_are_a_fifth_longer():
+    assert not choose(HOUSE._replace(latency=0.3)).is_exact
+
+
+def test_sites_drop_their_codec_when_the_link_has_recovered():
+    review, choice, codecs = Review(HOUSE, {}), choose(HOUSE), []
+    for rate in [1e6] * 30 + [1e8] * 60:
+        choice = review.add(Sample(1.5, 0.01, rate), choice) or choice
+        codecs.append(choice.compress)
+        assert choice.is_exact
+    assert (codecs[29], codecs[-1]) == ("fp4", "none")
+
+
+@pytest.mark.parametrize(
+    ("sample", "is_ended"),
+    [(Sample(0.3, 0.3, 4e4), True), (Sample(3, 0.6, 1e8), False), (Sample(0.001, 0.05, 1e8), False)],
+    ids=["slow link", "long steps", "short waits"],
+)
+def test_one_sample_ends_exact_steps_only_if_they_are_far_too_slow(sample, is_ended):
+    choice = Review(HOUSE, {}).hurry(sample, Choice(0, 1, 0, "fp4"))
+    assert (choice and not choice.is_exact) if is_ended else choice is None
+
+
+def test_processor_time_of_an_exact_round_is_not_blamed_on_the_link():
+    idle = Arrival(1, 0, 1, step_seconds=0.4, round_seconds=0.03, vote_seconds=0.002, round_trip=0.001, is_gradient=1)
+    busy = idle._replace(round_seconds=0.13, work_seconds=0.1)
+    samples = [measure_round([each] * 2, 5e6, is_relayed=True) for each in (idle, busy)]
+    assert samples[1] == pytest.approx(samples[0])
 
 
 def test_eight_sites_leave_a_slow_link_for_the_local_steps_that_they_then_keep():

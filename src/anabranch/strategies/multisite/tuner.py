@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.comm.compression import make_codec
+from anabranch.comm.compression import NONE, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import FlatOptimizer
 from anabranch.sites import (
@@ -45,6 +45,7 @@ from anabranch.strategies.sync.choice import (
     guess_link,
     list_exact,
     predict_speed_up,
+    predict_wait,
     predict_work,
 )
 from anabranch.utils.formatting import format_bit_rate, format_count
@@ -55,6 +56,9 @@ from anabranch.utils.status import announce
 # Exact steps cannot return, so they end only when they have cost this share of the run, or these seconds.
 _REGRET_SHARE = 0.005
 _MAX_REGRET_SECONDS = 60.0
+# They end before the steps have been timed if each waits this long, and local ones would be this much faster.
+_CLEAR_WAIT_SECONDS = 0.5
+_CLEAR_GAIN = 1.5
 _HANDLING_SECONDS = 0.005  # in which the threads at both ends pass on a message of any size
 _PACKET_BYTES = 1500  # A smaller message arrives no sooner, so its time says little about the bandwidth.
 _FIRST_SAMPLES = 3
@@ -69,6 +73,7 @@ _UNEQUAL_PACE = 0.75
 _SMALLER = 0.8
 _TEXT_BYTES = 256
 _SLOW_LINK = "because the link is too slow to wait for in every step"
+_BUSY_PROCESSORS = "because a round in every step takes too much processor time"
 
 
 class Sample(NamedTuple):
@@ -80,7 +85,10 @@ class Sample(NamedTuple):
 
 
 def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
-    """Return what the `arrivals` tell of the round before them, in which each site has `sent` that many bytes."""
+    """Return what the `arrivals` tell of the round before them, in which each site has `sent` that many bytes.
+
+    An exact step waits for all of its round's processor time, which is no fault of the link.
+    """
     # The site that began last has waited for nobody.
     total = min(each.round_seconds for each in arrivals)
     step_seconds = max(each.step_seconds for each in arrivals)
@@ -92,7 +100,10 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     vote = max(one_way, min(each.vote_seconds for each in arrivals))
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
     crossings = 1 + (len(arrivals) > 2) + (not is_relayed)
-    sending = max(total - vote - crossings * (one_way + _HANDLING_SECONDS), total / 20)
+    fixed = vote + crossings * (one_way + _HANDLING_SECONDS)
+    work = max(each.work_seconds if each.is_gradient else 0.0 for each in arrivals)
+    total = max(total - work, min(total, fixed))
+    sending = max(total - fixed, total / 20)
     sending *= min(1, sent / _PACKET_BYTES)
     return Sample(step_seconds, max(0.0, total - sending), sent / sending)
 
@@ -144,6 +155,19 @@ class Review:
             return self._decide(recent, current, _LEAST_GAIN)
         return self._decide(samples, current, _LEAST_GAIN) if len(samples) >= max(self._patience, 3 * count) else None
 
+    def hurry(self, sample: Sample, current: Choice) -> Choice | None:
+        """Return local steps if an early `sample` of the `current` exact ones shows that any such are far too slow."""
+        conditions = self._summarize([sample], current)
+        exact = choose(conditions._replace(must_be_exact=True), self._given)
+        if predict_wait(conditions, exact) < _CLEAR_WAIT_SECONDS:
+            return None
+        best = choose(conditions, self._given)
+        if predict_speed_up(conditions, best) < _CLEAR_GAIN * predict_speed_up(conditions, exact):
+            return None
+        self.conditions = conditions
+        self._samples.clear()
+        return best
+
     def _summarize(self, samples: Sequence[Sample], current: Choice) -> Conditions:
         """Return the conditions that the `samples` of rounds with the `current` choice show.
 
@@ -172,6 +196,8 @@ class Review:
         shared = self.conditions._replace(sites=max(2, self.conditions.sites))
         if current.is_exact:
             best = self._hesitate(shared, best, rounds)
+        if best.is_exact and best.compress == NONE and best != current:  # It is chosen for its result, not its speed.
+            return best
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
 
     def _hesitate(self, conditions: Conditions, best: Choice, rounds: int) -> Choice:
@@ -217,7 +243,8 @@ class Tuner(Chooser):
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
         self._has_warned = False
         self._has_warned_of_data = False
-        self._reason = _SLOW_LINK
+        self._reason = ""  # for local steps, unless that is their speed
+        self._times = (0.0, 0.0)  # for which the site had worked and waited at the last commit
         sites.follow_chooser(self)
 
     def begin(self, optimizer: FlatOptimizer) -> None:
@@ -247,7 +274,9 @@ class Tuner(Chooser):
         if self._previous.is_exact and not self.choice.is_exact:
             proposal = None
             if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
-                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {self._reason}.")
+                reason = self._reason or _explain_cost(self._review.conditions, self._previous)
+                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {reason}.")
+        self._times = (sites.membership.read_work_time(), sites.membership.waited)
         self._warn_of_different_data()
         self.proposal = _to_text(proposal) if proposal else self.text or None
         is_settled = self.text and self._review.has_chosen and proposal in (None, self.choice)
@@ -305,7 +334,7 @@ class Tuner(Chooser):
                 self._reason = "because the same gradients have given them different weights"
             elif not conditions.is_split:
                 self._reason = "because each adds a batch of its own"
-            if self._reason != _SLOW_LINK:
+            if self._reason:
                 return choose_probe(conditions.weights, self._given)
         members = set(commit.arrivals)
         if members != self._members:
@@ -318,12 +347,26 @@ class Tuner(Chooser):
             return None
         sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
-        sample = measure_round(list(commit.arrivals.values()), sent, is_relayed=is_relayed)
+        arrivals = list(commit.arrivals.values())
+        is_early = is_exact and bool(sent) and not (self._review.has_chosen or any(x.step_seconds for x in arrivals))
+        sample = measure_round(self._add_last_times(arrivals) if is_early else arrivals, sent, is_relayed=is_relayed)
         if sample and is_exact and not sent:  # The next site may be near.
             sample = sample._replace(bytes_per_second=NEAR_BYTES_PER_SECOND)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
             self._review.add_work(work, self.choice)
-        return self._review.add(sample, self.choice) if sample else None
+        return (self._review.hurry if is_early else self._review.add)(sample, self.choice) if sample else None
+
+    def _add_last_times(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
+        """Return `arrivals` that lack the time of a step with that of the last one here.
+
+        Their round counts as no longer than this site's last wait, so that a single stall decides nothing.
+        """
+        membership = self._sites.membership
+        worked = membership.read_work_time() - self._times[0]
+        waited = membership.waited - self._times[1]
+        round_seconds = min(waited, *(each.round_seconds for each in arrivals))
+        step_seconds = worked + waited - round_seconds  # The rest of the wait was for a slower site.
+        return [each._replace(step_seconds=step_seconds, round_seconds=round_seconds) for each in arrivals]
 
     def _parse(self, text: str) -> Choice:
         """Return the choice in `text`, which comes from another site."""
@@ -369,6 +412,13 @@ class Tuner(Chooser):
         if warning and is_lasting:
             self._has_warned = True
             notice(warning)
+
+
+def _explain_cost(conditions: Conditions, exact: Choice) -> str:
+    """Return the clause that says why those `exact` steps take too long."""
+    is_measured = conditions.bytes_per_second > 0
+    is_busy = is_measured and predict_work(conditions, exact) > predict_wait(conditions, exact)
+    return _BUSY_PROCESSORS if is_busy else _SLOW_LINK
 
 
 def _to_text(choice: Choice) -> str:

@@ -15,7 +15,8 @@ same loss. That x has constants of its own, fitted to runs of about 300 steps on
 AdamW. Two sites waste little up to a period of four steps, and more sites only up to a shorter one.
 
 Such sites can instead average their gradients in every step. That wastes nothing, or little with four bits per value,
-but nothing hides the round. They begin that way, since only then do they all have one state of the optimizer.
+but nothing hides the round. They begin that way, since only then do they all have one state of the optimizer. Only such
+steps give one site's result by construction, so they are kept even if they take a little longer than local ones.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
@@ -25,8 +26,8 @@ that horizon grows with both the number of rounds and the period, up to the publ
 """
 
 import math
-from collections.abc import Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache, partial
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -60,6 +61,7 @@ _EXACT_CODECS = (NONE, "int8", "fp4")
 _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two to eight sites
 _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
+_EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones.
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
@@ -186,8 +188,9 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
     """
     given = given or {}
     shared = conditions._replace(sites=max(2, conditions.sites))
-    candidates = _list_bearable(shared, given) or _iter_candidates(shared, given)
-    best = max(candidates, key=lambda choice: predict_speed_up(shared, choice))
+    candidates = [*_iter_candidates(shared, given)]
+    preferred = _list_affordable(shared, candidates) or _list_bearable(shared, given)
+    best = max(preferred or candidates, key=partial(predict_speed_up, shared))
     if best.is_exact:
         return best
     sites = 1 if conditions.is_split else conditions.sites
@@ -201,6 +204,22 @@ def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]
         return choices
     is_allowed = conditions.may_be_exact and conditions.is_split and given.keys() <= {"compress"}
     return [each for each in choices if is_allowed and _count_bytes_per_value(each.compress) >= 0.5]
+
+
+def _list_affordable(conditions: Conditions, candidates: Sequence[Choice]) -> list[Choice]:
+    """Return the exact ones of the `candidates` that are nearly as fast as local steps, without a codec if possible."""
+    exact = [each for each in candidates if each.is_exact and _is_harmless(each, conditions)]
+    if not exact:
+        return []
+    local = [each for each in candidates if not each.is_exact]
+    rival = max(local or candidates, key=partial(predict_speed_up, conditions))
+    longest = _EXACT_ALLOWANCE * predict_step_seconds(conditions, rival)
+    affordable = [each for each in exact if predict_step_seconds(conditions, each) <= longest]
+    return [each for each in affordable if each.compress == NONE] or affordable
+
+
+def _is_harmless(exact: Choice, conditions: Conditions) -> bool:
+    return _predict_codec_loss(exact.compress, conditions.optimizer) <= _EXACT_CODEC_LOSS
 
 
 def _list_bearable(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
@@ -229,7 +248,7 @@ def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
     if not (choices := list_exact(guess, given)):
         return None
     is_small = count_round_bytes(guess.weights, 2, choices[0]) < _NEGLIGIBLE_SECONDS * guess.bytes_per_second
-    harmless = [each for each in choices if _predict_codec_loss(each.compress, guess.optimizer) <= _EXACT_CODEC_LOSS]
+    harmless = [each for each in choices if _is_harmless(each, guess)]
     choice = harmless[-1] if harmless and not is_small else choices[0]
     budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
     return choice if guess.must_be_exact or is_small or predict_trial_wait(guess, choice) < budget else None
