@@ -304,8 +304,8 @@ def scale_steps():
 
 
 def test_lack_of_memory_in_an_exchange_is_raised_as_itself_after_saving(relay, tmp_path, monkeypatch, recwarn):
-    def gather(out, x, slices):
-        return torch.empty(1 << 60, dtype=torch.uint8) if x.data_ptr() in failing else real_gather(out, x, slices)
+    def gather(out, x, *rest):
+        return torch.empty(1 << 60, dtype=torch.uint8) if x.data_ptr() in failing else real_gather(out, x, *rest)
 
     def watch(replica, *_):
         if replica.steps == 3:

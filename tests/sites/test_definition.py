@@ -110,8 +110,8 @@ def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_
 
 @pytest.mark.slow
 def test_site_is_refused_at_a_relay_of_another_version_or_without_https(tmp_path, monkeypatch):
-    monkeypatch.setattr(hub, "PROTOCOL", 6)
+    monkeypatch.setattr(hub, "PROTOCOL", 99)
     relay = RelayCoordinator(tmp_path)
     with closing(relay.server):
-        expect_refusal(RelayClient(relay.make_relay("a"), "a#1#0"), "serves version 6 of the protocol")
+        expect_refusal(RelayClient(relay.make_relay("a"), "a#1#0"), "serves version 99 of the protocol")
         expect_refusal(StoreClient(Coordinator("127.0.0.1", relay.port), "a#1#0"), "Join it at https://")

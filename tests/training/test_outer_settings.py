@@ -12,6 +12,7 @@ from torch import nn
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.models.transformer import GPT
+from anabranch.sites.log.events import PROTOCOL
 from anabranch.training.config.schema import Config
 from anabranch.training.outer_settings import (
     OUTER_OPTIONS,
@@ -124,9 +125,8 @@ def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path)
     site = {"join": coordinator.address, "min_replicas": 2, "max_steps": 4, "optimizer": "muon"}
     strategy = "diloco --every 2 --outer-learning-rate 0.9 --outer-momentum"
     waiting = start(fit, f"{strategy} 0.25", site="first", **site)
-    wait_until(
-        lambda: b"first" in coordinator.store.compare_set("anabranch sites 1/log 5", "?", "?").partition(b"claim")[2]
-    )
+    key = f"anabranch sites 1/log {PROTOCOL}"
+    wait_until(lambda: b"first" in coordinator.store.compare_set(key, "?", "?").partition(b"claim")[2])
     with pytest.raises(UsageError, match=r"outer_momentum is 0\.5 here, but 0\.25 in the job"):
         fit(f"{strategy} 0.5", site="stubborn", **site)
     newcomer = fit("diloco --every 2", site="late", out=tmp_path, **site)
