@@ -15,6 +15,8 @@ from torch import Tensor, nn
 from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import get_storage_id
 
+_WORD_BYTES = torch.int64.itemsize
+
 
 def can_share(tensor: Tensor) -> bool:
     """Return whether `lazy_clone` can copy `tensor` without allocating memory."""
@@ -68,7 +70,12 @@ def is_identical(a: object, b: Tensor) -> bool:
     """Return whether `a` is a tensor that is bitwise identical to `b`."""
     if not (isinstance(a, Tensor) and (a.shape, a.dtype) == (b.shape, b.dtype)):
         return False
-    return a is b or a.is_meta or is_shared(a, b) or torch.equal(as_bytes(a), as_bytes(b).to(a.device))
+    if a is b or a.is_meta or is_shared(a, b):
+        return True
+    pair = [as_bytes(a), as_bytes(b).to(a.device)]
+    if a.is_cpu and a.nbytes and not any(len(x) % _WORD_BYTES or x.storage_offset() % _WORD_BYTES for x in pair):
+        pair = [x.view(torch.int64) for x in pair]  # torch compares one element at a time.
+    return torch.equal(*pair)
 
 
 def as_bytes(tensor: Tensor) -> Tensor:

@@ -7,8 +7,10 @@ from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
+from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
 from anabranch.integrations.spread.handle import Spread, call_at_end
@@ -110,6 +112,8 @@ def _find_job_options(hosted: HostedSite, *, may_resume: bool) -> tuple[str | No
         return noted["strategy"], noted["split_batches"]
     relay: Any = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
     with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
+        # The first site is compiling the same kernels, which takes seconds on a new machine.
+        prepare_codec(FewBits(4), torch.zeros(1, device="cpu"))
         job = lobby.wait_for_turn()
     assert job is not None
     name = job.definition.options.get("strategy")
