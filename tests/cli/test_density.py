@@ -78,9 +78,8 @@ def test_potts_rbm_can_score_impute_and_sample_categorical_data():
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
     for seed in range(3):  # The score of so short a run varies by 0.1 between seeds, so the median one counts.
-        anabranch.fit(
-            "dbn", table, labels="none", units="potts", centred=True, seed=seed, out=f"{seed}", progress=False
-        )
+        options = {"labels": "none", "units": "potts", "centred": True, "progress": False}
+        anabranch.fit("dbn", table, seed=seed, out=str(seed), **options)
     density = sorted(map(anabranch.Density.load, "012"), key=lambda each: each.score_samples(table).mean())[1]
     assert -1.4 < density.score_samples(table).mean() < -1.08  # The optimum is -log 3.
     assert density.probabilities(table[["wet", "legs"]], "kind").idxmax(axis=1).tolist() == table.kind.tolist()
