@@ -164,7 +164,7 @@ def listen_at_path(path: Path) -> socket.socket:
     """Return a socket that listens at `path`, or raise an `OSError`."""
     if IS_WINDOWS:
         raise OSError(errno.EAFNOSUPPORT, "Windows has no such sockets.")
-    return socket.create_server(str(path), family=socket.AF_UNIX)  # type: ignore[arg-type]
+    return socket.create_server(str(path), family=socket.AF_UNIX)
 
 
 def is_root() -> bool:

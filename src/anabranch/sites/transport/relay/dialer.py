@@ -121,7 +121,7 @@ async def open_lane(
         response = await undo.enter_async_context(request)
         if response.connection is None or (transport := response.connection.transport) is None:
             raise ConnectionResetError
-        undo.callback(abort, transport)
+        undo.callback(_cut, transport)
         return FrameConnection(transport)
 
     async def dial(local_socket: Path | None) -> FrameConnection:
@@ -134,6 +134,14 @@ async def open_lane(
             with suppress(DialError):
                 connection = await dial(local_socket)
         yield connection or await dial(None)
+
+
+def _cut(transport: asyncio.Transport) -> None:
+    """End the connection of `transport` at once, also if a forked process holds its socket too."""
+    if not transport.is_closing():
+        with suppress(OSError):
+            transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+    abort(transport)
 
 
 async def fetch_status(relay: Relay, seconds: float) -> dict[str, Any]:
