@@ -95,14 +95,14 @@ def expect_refusal(client, message):
         wait_until(lambda: client.wait(None))
 
 
-@pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 6)])
+@pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 99)])
 def test_site_is_refused_at_a_store_that_another_version_uses(key, version, tmp_path):
-    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "6")
+    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "99")
     expect_refusal(StoreClient(Coordinator(store=store), "a#1#0"), f"serves version {version} of the protocol")
 
 
 def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_path):
-    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "5"
+    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "6"
     assert Job.from_log(store.get("log 2")).has_progress
     with pytest.raises(Malformed, match="another version of the protocol"):
         parse_message(json.dumps({"type": "settings", "digest": "h", "text": "{}"}))
