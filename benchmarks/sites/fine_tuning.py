@@ -101,7 +101,7 @@ def start_command(hosts: Hosts, host: int, command: list[str]) -> int:
     return hosts.start(host, "sites", execute)
 
 
-def start_sites(run: Run, hosts: Hosts, job: list[str]) -> list[int]:
+def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str) -> list[int]:
     """Start the command `job` at each site, and return the processes. The last host has any server."""
     if run.sites == ALONE:
         return [start_command(hosts, 0, [*job, "0"])]
@@ -111,7 +111,7 @@ def start_sites(run: Run, hosts: Hosts, job: list[str]) -> list[int]:
         hosts.start(1, "sites", partial(host_flower, hosts.coordinator, 2, run.steps // run.variant[0]))
     if run.sites in VARIANTS:
         return [start_command(hosts, 1 - site, [*job, str(site), hosts.coordinator]) for site in range(2)]
-    options = ["--no-check", "--start-sites", "2", "--address", hosts.coordinator]
+    options = ["--no-check", "--strategy", strategy, "--start-sites", "2", "--address", hosts.coordinator]
     first = start_command(hosts, 1, [*_ANABRANCH, "host", *options, "--", *job, "0"])
     log = hosts.folder / "sites.log"
 
@@ -123,12 +123,12 @@ def start_sites(run: Run, hosts: Hosts, job: list[str]) -> list[int]:
     return [first, start_command(hosts, 0, [*_ANABRANCH, "join", find_token()[1], "--", *job, "1"])]
 
 
-def measure(run: Run, data: list[Any], link: Link, log: Path) -> dict[str, float]:
+def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str) -> dict[str, float]:
     count = 1 if run.sites == ALONE else 2
     with open_hosts(count, link.rig if count > 1 else None, link.mbit, link.delay_ms) as hosts:
         job = prepare_command(run, data, hosts.folder)
         launched = time.monotonic()
-        running = set(start_sites(run, hosts, job))
+        running = set(start_sites(run, hosts, job, strategy))
 
         def has_ended() -> bool:
             time.sleep(0.1)
@@ -196,8 +196,9 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
     results = Results(options.out / "commands.jsonl")
 
     def get(run: Run) -> dict[str, float]:
-        key = str(run) if run.sites == ALONE else f"{run} at {link}"
-        return results.get(key, run.title, partial(measure, run, data, link, options.out / f"{run.title}.log"))
+        key = str(run) if run.sites == ALONE else f"{run} with {options.strategy} at {link}"
+        log = options.out / f"{run.title}.log"
+        return results.get(key, run.title, partial(measure, run, data, link, log, options.strategy))
 
     def choose_variant(peer: str) -> Run:
         runs = [recipe._replace(sites=peer, variant=variant) for variant in VARIANTS[peer]]
@@ -233,6 +234,7 @@ def main() -> None:
     add_rig_option(parser)
     parser.add_argument("--out", type=Path, help="Directory for the results and the logs. Default: a temporary one.")
     parser.add_argument("--tasks", nargs="+", choices=list(MODELS), default=["lora", "vision"])
+    parser.add_argument("--strategy", default="auto", help="That of `anabranch host`. Default: auto.")
     parser.add_argument("--peers", nargs="+", choices=list(VARIANTS), default=[])
     parser.add_argument("--first-variant", action="store_true", help="Do not try a peer's other variants.")
     parser.add_argument("--model", help="Another pretrained model for one task.")

@@ -44,12 +44,11 @@ def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(mode, a
     assert output.endswith(run("sites/time_to_loss.py", *options))
 
 
-def test_fine_tuning_times_the_whole_command_and_all_candidates_train_one_recipe(tmp_path):
+def test_fine_tuning_times_the_whole_command_and_exact_steps_get_the_loss_of_one_site(tmp_path):
     options = ["--tasks", "small", "--steps", "3", "--rate", "0.002", "--seeds", "1", "--no-check", "--out", tmp_path]
-    output = run("sites/fine_tuning.py", *options, "--model", "", "--peers", "DDP", "--first-variant")
+    options += ["--model", "", "--strategy", "allreduce", "--peers", "DDP", "--first-variant"]
+    output = run("sites/fine_tuning.py", *options)
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if line.startswith("| small")]
     assert [row[0].split(", ")[1] for row in rows] == ["one site", "two sites", "DDP"]
-    alone, ours, ddp = (float(row[1]) for row in rows)
-    assert ddp == pytest.approx(alone, rel=1e-3)
-    assert ours == pytest.approx(alone, rel=0.02)  # `auto` measures the link with a codec in these first steps.
+    assert [float(row[1]) for row in rows] == pytest.approx([float(rows[0][1])] * 3, rel=1e-3)
     assert all(float(cell) > 0 for row in rows for cell in row[3:6])

@@ -74,13 +74,19 @@ def test_incompatible_rbm_options_are_usage_errors(options):
 
 
 @pytest.mark.slow
-def test_potts_rbm_can_score_impute_and_sample_categorical_data():
+@pytest.mark.parametrize("order", ["by position", "by content"])
+def test_potts_rbm_can_score_impute_and_sample_categorical_data(order, monkeypatch):
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
-    for seed in range(3):  # The score of so short a run varies by 0.1 between seeds, so the median one counts.
+    seeds = "012"  # The score of so short a run varies by 0.1 between seeds, so the median one counts.
+    if order == "by position":  # as under rules 8
+        monkeypatch.setattr("anabranch.data.tables.holdout.order_by_content", lambda *_: None)
+        seeds = "0"
+    for seed in seeds:
         options = {"labels": "none", "units": "potts", "centred": True, "progress": False}
-        anabranch.fit("dbn", table, seed=seed, out=str(seed), **options)
-    density = sorted(map(anabranch.Density.load, "012"), key=lambda each: each.score_samples(table).mean())[1]
+        anabranch.fit("dbn", table, seed=int(seed), out=seed, **options)
+    ranked = sorted(map(anabranch.Density.load, seeds), key=lambda each: each.score_samples(table).mean())
+    density = ranked[len(ranked) // 2]
     assert -1.4 < density.score_samples(table).mean() < -1.08  # The optimum is -log 3.
     assert density.probabilities(table[["wet", "legs"]], "kind").idxmax(axis=1).tolist() == table.kind.tolist()
     filled = density.impute(table[:30].mask(np.eye(3, dtype=bool)[np.arange(30) % 3]), steps=100).round()
