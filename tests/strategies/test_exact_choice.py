@@ -4,7 +4,7 @@ import pytest
 
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
 from anabranch.strategies.multisite.tuner import Review, Sample, measure_round
-from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, predict_step_seconds
+from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, guess_link, predict_step_seconds
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
 DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
@@ -92,3 +92,11 @@ def test_only_a_lasting_disturbance_ends_exact_steps(slow_rounds, stays_exact):
 def test_spike_counts_but_a_gradient_out_of_all_proportion_does_not(norm, weight):
     arrivals = [Arrival(5, 0, 1, size, items=items, is_gradient=1) for size, items in ((1, 20), (norm, 7))]
     assert weigh_updates(arrivals, 1.0) == [20, weight]
+
+
+@pytest.mark.parametrize(
+    ("weights", "round_trip", "compress"),
+    [(1_400_000, 0.001, "none"), (8_000_000, 0.001, "int8"), (10**8, 0.001, "fp4"), (1_400_000, 0.1, "fp4")],
+)
+def test_near_link_is_measured_with_the_least_codec_that_is_cheap(weights, round_trip, compress):
+    assert choose_trial(guess_link(HOUSE._replace(weights=weights), round_trip), {}).compress == compress

@@ -5,8 +5,8 @@ import os
 import platform
 import re
 import shlex
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -42,6 +42,7 @@ from anabranch.sites import (
     JobDefinition,
     Lobby,
     Membership,
+    Property,
     Rejoined,
     Relay,
     SiteHistory,
@@ -86,6 +87,13 @@ _REMEDIES = {
     "the tokenizer": "Load the same tokenizer at all sites",
     "the chat template": "Load the same tokenizer at all sites",
 }
+
+
+class _Inspection(NamedTuple):
+    """The `meaning` of a module, which the sites compare, and the record of its `state`."""
+
+    meaning: dict[str, Property]
+    state: SiteState
 
 
 class Site(NamedTuple):
@@ -193,18 +201,24 @@ class ElasticOptions:
             return Site(name, processes, TorchCommunicator.single(), strategy)
         if processes.rank == 0:
             _report_unusable_gpu(trained_parameters(module)[0].device)
-        job = _fetch_job_options(coordinator, name, processes, undo, may_start=self.plan.may_start)
+        lobby = None
+        with _sharing_error(processes):
+            if processes.rank == 0:
+                lobby = undo.enter_context(closing(Lobby(coordinator, name, may_define=self.plan.may_start)))
+        # The sites wait for their turns, so they all read their models before that.
+        inspection = self._inspect(module, processes)
+        job = _fetch_job_options(lobby, processes)
         options, strategy = self._adopt(job, parsed, strategy)
-        if processes.rank == 0:  # Loading the kernels and comparing the models takes some seconds.
+        if processes.rank == 0:  # Loading the kernels takes some seconds.
             announce(f"Site {name} prepares to {'join' if job else 'start'} the job.")
-        membership = options._open(coordinator, name, processes, module, strategy)
+        membership = options._open(coordinator, name, processes, inspection, strategy)
         undo.callback(membership.close)
         generators = SiteGenerators(membership)
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
                 comm = undo.enter_context(membership.connect_fixed(lambda: State(0, {})))
                 return Site(name, processes, comm, strategy, generators=generators)
-        return self._make_site(module, membership, strategy, undo)._replace(generators=generators)
+        return self._make_site(inspection.state, membership, strategy, undo)._replace(generators=generators)
 
     def _adopt(
         self, job: Mapping[str, Any], parsed: ParsedStrategy, strategy: Strategy
@@ -255,29 +269,36 @@ class ElasticOptions:
         name = str(comm.rank)
         launch.close()
         coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))
-        membership = self._open(coordinator, name, processes, module, strategy, common)
+        inspection = self._inspect(module, processes)
+        membership = self._open(coordinator, name, processes, inspection, strategy, common)
         undo.callback(membership.close)
-        return self._make_site(module, membership, strategy, undo)
+        return self._make_site(inspection.state, membership, strategy, undo)
+
+    def _inspect(self, module: nn.Module, processes: SiteProcesses) -> _Inspection:
+        """Read the frozen weights of `module`. Collective."""
+        if self.split_batches and is_tensor_parallel(module):
+            raise UsageError("split_batches does not work with tensor parallelism. Use fully_shard or DDP in the site.")
+        averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
+        changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
+        meaning = describe_meaning(module, processes.allreduce, changing)
+        return _Inspection(meaning, SiteState(module, processes, self.averages, self.plan.changed))
 
     def _open(
         self,
         coordinator: Coordinator | Relay,
         name: str,
         processes: SiteProcesses,
-        module: nn.Module,
+        inspection: _Inspection,
         strategy: Strategy,
         launch: CommonLaunch | None = None,
     ) -> Membership:
-        if self.split_batches and is_tensor_parallel(module):
-            raise UsageError("split_batches does not work with tensor parallelism. Use fully_shard or DDP in the site.")
-        averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
-        changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
+        module = inspection.state.module
         length = {"the number of steps": "unset"} if self.split_batches and not self.plan.is_offer else {}
         optimizer = describe_optimizers(self.optimizers) if self._may_be_exact(strategy) else {}
         definition = JobDefinition(
             {"model": LOCAL, "optimizer": LOCAL, SPLIT_BATCHES: self.split_batches, **list_strategy_values(strategy)},
             describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module) | optimizer,
-            describe_meaning(module, processes.allreduce, changing) | length | dict(self.plan.properties),
+            inspection.meaning | length | dict(self.plan.properties),
         )
         return open_site(
             coordinator,
@@ -300,10 +321,9 @@ class ElasticOptions:
             return self.split_batches or any(map(switches_weights, self.optimizers))
         return exchange_of(strategy).sites == "fixed" and not has_fixed_sites(strategy, self.store)
 
-    def _make_site(self, module: nn.Module, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
+    def _make_site(self, state: SiteState, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
         steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
-        state = SiteState(module, membership.processes, self.averages, self.plan.changed)
         offers_state = self.store is not None and membership.processes.any(self.plan.resumes)
         loop = UserSiteLoop(get_script_seed(), has_common_end=self.split_batches, offers_state=offers_state)
         group = ElasticGroup(membership, steps, state, loop, undo, self.examples or 1)
@@ -334,24 +354,27 @@ def _report_unusable_gpu(device: torch.device) -> None:
             notice(f"This site cannot train on its GPU, because {problem}. {remedy}")
 
 
-def _fetch_job_options(
-    coordinator: Coordinator | Relay, name: str, processes: SiteProcesses, undo: ExitStack, *, may_start: bool
-) -> Mapping[str, Any]:
-    """Return the options of the job at `coordinator`, or none if this site is to define it. Collective."""
-    options: Mapping[str, Any] = {}
+@contextmanager
+def _sharing_error(processes: SiteProcesses) -> Iterator[None]:
+    """Raise a `UsageError` of the first of the `processes` in all of them. Collective."""
     problem = ""
-    if processes.rank == 0:
-        try:
-            lobby = undo.enter_context(closing(Lobby(coordinator, name, may_define=may_start)))
-            if job := lobby.wait_for_turn():
-                options = job.definition.options
-                lobby.close()
-            else:
-                lobby.hand_over()
-        except UsageError as error:
-            problem = error.marked
+    try:
+        yield
+    except UsageError as error:
+        problem = error.marked
     if problem := processes.broadcast_text(problem):
         raise UsageError(problem)
+
+
+def _fetch_job_options(lobby: Lobby | None, processes: SiteProcesses) -> Mapping[str, Any]:
+    """Return the job's options from the first process's `lobby`, or none if this site is to define it. Collective."""
+    options: Mapping[str, Any] = {}
+    with _sharing_error(processes):
+        if lobby and (job := lobby.wait_for_turn()):
+            options = job.definition.options
+            lobby.close()
+        elif lobby:
+            lobby.hand_over()
     return dict(json.loads(processes.broadcast_text(json.dumps(options))))
 
 

@@ -65,6 +65,7 @@ _EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
+_CHEAP_NEAR_SECONDS = 0.1  # If a near link is in fact as slow as Wi-Fi, such a round takes two seconds.
 # Sites with different data keep exact steps while a round takes at most these seconds, or as long as this many steps.
 _BEARABLE_SECONDS = 0.5
 _BEARABLE_STEPS = 4
@@ -243,15 +244,18 @@ def guess_link(conditions: Conditions, round_trip: float) -> Conditions:
 def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
     """Return the exact steps with which to measure a link, or None if by a `guess` of it they would cost too much.
 
-    Large gradients get the strongest codec that does the optimizer no harm, which for Muon is not `fp4`.
+    A near link probably needs no codec later, so the trial has none either if that is cheap. Large gradients get the
+    strongest codec that does the optimizer no harm, which for Muon is not `fp4`.
     """
     if not (choices := list_exact(guess, given)):
         return None
-    is_small = count_round_bytes(guess.weights, 2, choices[0]) < _NEGLIGIBLE_SECONDS * guess.bytes_per_second
-    harmless = [each for each in choices if _is_harmless(each, guess)]
-    choice = harmless[-1] if harmless and not is_small else choices[0]
+    harmless = [each for each in choices if _is_harmless(each, guess)] or choices[:1]
+    seconds = _CHEAP_NEAR_SECONDS if guess.latency < _NEAR_SECONDS else _NEGLIGIBLE_SECONDS
+    for each in harmless:
+        if count_round_bytes(guess.weights, 2, each) < seconds * guess.bytes_per_second:
+            return each
     budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
-    return choice if guess.must_be_exact or is_small or predict_trial_wait(guess, choice) < budget else None
+    return harmless[-1] if guess.must_be_exact or predict_trial_wait(guess, harmless[-1]) < budget else None
 
 
 def predict_trial_wait(conditions: Conditions, trial: Choice) -> float:

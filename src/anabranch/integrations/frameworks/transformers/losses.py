@@ -170,11 +170,7 @@ class TrainerLosses:
             with private_generators(0, trainer.args.device):
                 return float(self._training_step(self._get_model(), copy.deepcopy(inputs), count))
 
-        with (
-            self.silenced(),
-            self._seeing_losses(lambda loss: factors.extend(read_reduction(loss).factors[:1])),
-            training_on_trial(trainer.model, trainer),
-        ):
+        with self._on_trial(), self._seeing_losses(lambda loss: factors.extend(read_reduction(loss).factors[:1])):
             loss = run(1, 1)
             with_both = run(2, _MORE_MICROBATCHES)
             # The one pass shows both effects, unless the count divides only a part of the loss.
@@ -260,6 +256,18 @@ class TrainerLosses:
             self._attachment.replace(self, "_is_trial", True, undo)
             self._attachment.replace(trainer, "log", lambda *_, **__: None, undo)
             self._attachment.replace(trainer.accelerator, "scaler", None, undo)  # Its first scales overflow.
+            yield
+
+    @contextmanager
+    def _on_trial(self) -> Iterator[None]:
+        """Let passes leave no trace. A comparison has already copied the weights for that."""
+        model = self._trainer.model
+        with ExitStack() as stack:
+            if self._is_trial:
+                stack.callback(model.zero_grad, set_to_none=True)
+            else:
+                stack.enter_context(self.silenced())
+                stack.enter_context(training_on_trial(model, self._trainer))
             yield
 
     def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any]) -> None:

@@ -102,10 +102,11 @@ class TrainerSplit:
 
     def _prepare_part(self, count: int) -> tuple[StepPart, Any]:
         part, tokens = self._losses.load(self._read_step(count))
+        # A comparison also measures the scale, and on fewer examples.
+        self._feed.prepare_part(part, self._loader)
         is_alone = self._feed.share.fraction == 1 and self._is_like_first and not part.is_cut
         self._scale = self._losses.find_scale(part, tokens, is_alone=is_alone or self._own.group > 1)
         part, tokens = self._losses.weigh(part, tokens, self._scale, self._load_whole)
-        self._feed.prepare_part(part, self._loader)
         self._feed.count_part(part)
         return part, tokens
 
