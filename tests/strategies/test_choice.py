@@ -6,7 +6,8 @@ import pytest
 
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Arrival
-from anabranch.strategies.multisite.tuner import Review, Sample, explain_no_gain, measure_round
+from anabranch.strategies.multisite.advice import explain_no_gain
+from anabranch.strategies.multisite.tuner import Review, Sample, measure_round
 from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.strategies.sync.choice import (
     Choice,

@@ -23,12 +23,12 @@ from anabranch.sites import (
     Arrival,
     Commit,
     Relay,
-    get_name,
     get_size,
     has_different_data,
     make_definition_error,
     parse_choice,
 )
+from anabranch.strategies.multisite.advice import SurplusWatch, explain_no_gain
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.multisite.exact import TaskStepper
 from anabranch.strategies.runtime.task import Task, get_roles
@@ -69,7 +69,6 @@ _MAX_SAMPLES = 512
 _URGENT_GAIN = 1.12
 _LEAST_GAIN = 1.03
 _EVALUATED_ROUNDS = 100  # A warning that the sites gain nothing must hold for most of these.
-_UNEQUAL_PACE = 0.75
 _SMALLER = 0.8
 _TEXT_BYTES = 256
 _SLOW_LINK = "because the link is too slow to wait for in every step"
@@ -241,6 +240,7 @@ class Tuner(Chooser):
         self._previous: Choice | None = None  # of the round whose times the next commit has
         self._said: Choice | None = None
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
+        self._surplus = SurplusWatch(given, sites.membership.settings.min_replicas)
         self._has_warned = False
         self._has_warned_of_data = False
         self._reason = ""  # for local steps, unless that is their speed
@@ -340,6 +340,7 @@ class Tuner(Chooser):
         if members != self._members:
             self._members = members
             self._lacked_gain.clear()
+            self._surplus.restart()
             sizes = [get_size(member) for member in members]
             self._review.restart(len(members), min(sizes), sum(sizes))
             return None
@@ -401,7 +402,11 @@ class Tuner(Chooser):
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
                 f"{chooser} {verb} {choice}"
             )
-        if not (self._has_warned or commit.splits):  # `GainMeter` then measures the gain.
+        if commit.splits:  # `GainMeter` then measures the gain over one site.
+            now = self._sites.membership.settings.system.now()
+            if advice := self._surplus.advise(conditions, self.choice, commit.arrivals, now):
+                notice(advice)
+        elif not self._has_warned:
             self._warn_of_no_gain(commit)
 
     def _warn_of_no_gain(self, commit: Commit) -> None:
@@ -423,28 +428,3 @@ def _explain_cost(conditions: Conditions, exact: Choice) -> str:
 
 def _to_text(choice: Choice) -> str:
     return json.dumps(choice._asdict())
-
-
-def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]) -> str:
-    """Return why the sites with these `arrivals` are not expected to beat the fastest of them, or "" if they are."""
-    if len(arrivals) < 2 or not all(each.step_seconds > 0 for each in arrivals.values()):
-        return ""
-    has_batches = all(each.batch > 0 for each in arrivals.values())
-    batches = {site: each.batch if has_batches else 1 for site, each in arrivals.items()}
-    fastest = max(arrivals, key=lambda site: batches[site] / arrivals[site].step_seconds)
-    slowest = max(arrivals, key=lambda site: arrivals[site].step_seconds)
-    pace = arrivals[fastest].step_seconds / arrivals[slowest].step_seconds
-    speed_up = predict_speed_up(conditions, choice, sum(batches.values()) / batches[fastest])
-    if speed_up * pace > 1:
-        return ""
-    verdict = f"With these settings, site {get_name(fastest)} alone would probably finish sooner."
-    if speed_up > 1 and pace < _UNEQUAL_PACE:
-        return (
-            f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch, "
-            f"about {pace:.0%} of its present one."
-        )
-    return (
-        f"{verdict} Steps of {conditions.step_seconds:.2g} s are too short for a link with "
-        f"{format_bit_rate(conditions.bytes_per_second)} and {conditions.latency:.2g} s of latency per round. A larger "
-        "batch or a longer run would gain more."
-    )

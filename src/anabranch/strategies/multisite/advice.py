@@ -1,0 +1,139 @@
+"""The advice that `auto` gives if fewer sites would reach the same loss sooner, by the rule in `sync/choice.py`."""
+
+import math
+import statistics
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from anabranch.sites import Arrival, get_name, get_size
+from anabranch.strategies.sync.choice import (
+    Choice,
+    Conditions,
+    choose,
+    predict_run_waste,
+    predict_speed_up,
+    predict_step_seconds,
+)
+from anabranch.utils.formatting import format_bit_rate, format_name_list
+
+_UNEQUAL_PACE = 0.75
+_SPEED_STEP = 2
+_COUNTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)  # The rule cannot tell closer ones apart.
+_CLEAR_GAIN = 1.05  # that further sites must bring, and that stopping them must bring too
+_LASTING_SECONDS = 30.0
+
+
+class Surplus(NamedTuple):
+    """The sites that a job with split batches should `keep`, and those that it should `stop`, by name."""
+
+    keep: list[str]
+    stop: list[str]
+
+    def describe(self, choice: Choice) -> str:
+        """Return the advice for a job that has that `choice`."""
+        sites = len(self.keep) + len(self.stop)
+        cause = "Their rounds take too long for this link"
+        if not choice.is_exact:
+            cause = "Local steps on such small shares learn less, so the job may end sooner, but at a higher loss"
+        return (
+            f"{len(self.keep)} of these {sites} sites would probably reach the same loss sooner. {cause}. Stop "
+            f"{format_name_list(self.stop)}, and the others continue. A larger batch or a faster link can use more."
+        )
+
+
+def find_surplus(
+    conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival], given: Mapping[str, Any], least: int = 1
+) -> Surplus | None:
+    """Return which of the sites with these `arrivals` should stop, if any. The job needs at `least` that many.
+
+    It keeps the fewest that are nearly the best. The sites split their batches with the present `choice`, and fewer
+    would choose again, apart from the `given` options.
+    """
+    if conditions.has_different_data or not all(x.batch > 0 and x.step_seconds > 0 for x in arrivals.values()):
+        return None
+    # The fixed part of a step is too uncertain to count, so the steps of fewer sites are assumed too long.
+    speeds = {site: each.batch / each.step_seconds for site, each in arrivals.items()}
+    typical = statistics.median(speeds.values())
+    # Of sites with about the same speed, the oldest stay. One of those may have the coordinator.
+    sites = sorted(speeds, key=lambda site: round(math.log(typical / speeds[site], _SPEED_STEP)))
+
+    def predict_seconds(count: int) -> float:
+        share = sum(speeds[site] for site in sites[:count]) / sum(speeds.values())
+        processes = sum(map(get_size, sites[:count]))
+        fewer = conditions._replace(sites=count, step_seconds=conditions.step_seconds / share, all_processes=processes)
+        return _predict_equal_step(fewer, choose(fewer, given)) if count > 1 else fewer.step_seconds
+
+    def can_take_batch(count: int) -> bool:
+        return sum(arrivals[site].max_share or 1 for site in sites[:count]) >= 1
+
+    seconds = {x: predict_seconds(x) for x in _COUNTS if least <= x < len(sites) and can_take_batch(x)}
+    longest = _predict_equal_step(conditions, choice) / _CLEAR_GAIN
+    longest = min([longest, *(_CLEAR_GAIN * each for each in seconds.values())])
+    best = next((count for count, each in seconds.items() if each <= longest), 1)
+    if best == 1:  # If one site is best, `GainMeter` measures that.
+        return None
+    names = list(map(get_name, sites))
+    return Surplus(names[:best], names[best:])
+
+
+def _predict_equal_step(conditions: Conditions, choice: Choice) -> float:
+    """Return the seconds in which sites with split batches learn as much as one site does in a step."""
+    steps = 1 + (conditions.sites - 1) * predict_run_waste(conditions, choice)
+    return steps * predict_step_seconds(conditions, choice)
+
+
+class SurplusWatch:
+    """The observer of a job that needs at `least` that many sites and has the `given` options."""
+
+    def __init__(self, given: Mapping[str, Any], least: int) -> None:
+        self._given = given
+        self._least = least
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget what was found for other sites."""
+        self._case: tuple[Conditions, Choice] | None = None
+        self._surplus: Surplus | None = None
+        self._seconds = 0.0  # with a surplus, less those without
+        self._time: float | None = None
+        self._has_advised = False
+
+    def advise(self, conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival], now: float) -> str:
+        """Take a round. Return the advice, once, if a surplus has lasted, and otherwise ""."""
+        if self._has_advised:
+            return ""
+        elapsed = 0.0 if self._time is None else now - self._time
+        self._time = now
+        self._seconds = max(0.0, self._seconds + (elapsed if self._surplus else -elapsed))
+        if self._case != (conditions, choice):  # The search takes too long for every round.
+            self._case = (conditions, choice)
+            self._surplus = find_surplus(conditions, choice, arrivals, self._given, self._least)
+        if self._surplus is None or self._seconds < _LASTING_SECONDS:
+            return ""
+        self._has_advised = True
+        return self._surplus.describe(choice)
+
+
+def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]) -> str:
+    """Return why the sites with these `arrivals` are not expected to beat the fastest of them, or "" if they are."""
+    if len(arrivals) < 2 or not all(each.step_seconds > 0 for each in arrivals.values()):
+        return ""
+    has_batches = all(each.batch > 0 for each in arrivals.values())
+    batches = {site: each.batch if has_batches else 1 for site, each in arrivals.items()}
+    fastest = max(arrivals, key=lambda site: batches[site] / arrivals[site].step_seconds)
+    slowest = max(arrivals, key=lambda site: arrivals[site].step_seconds)
+    pace = arrivals[fastest].step_seconds / arrivals[slowest].step_seconds
+    speed_up = predict_speed_up(conditions, choice, sum(batches.values()) / batches[fastest])
+    if speed_up * pace > 1:
+        return ""
+    verdict = f"With these settings, site {get_name(fastest)} alone would probably finish sooner."
+    if speed_up > 1 and pace < _UNEQUAL_PACE:
+        return (
+            f"{verdict} The steps of {get_name(slowest)} take {1 / pace:.1f} times as long. Give it a smaller batch, "
+            f"about {pace:.0%} of its present one."
+        )
+    return (
+        f"{verdict} Steps of {conditions.step_seconds:.2g} s are too short for a link with "
+        f"{format_bit_rate(conditions.bytes_per_second)} and {conditions.latency:.2g} s of latency per round. A larger "
+        "batch or a longer run would gain more."
+    )

@@ -1,0 +1,65 @@
+"""The advice to stop some sites of a job that splits its batches."""
+
+import pytest
+
+from anabranch.sites.log.verdicts import Arrival
+from anabranch.strategies.multisite.advice import SurplusWatch, find_surplus
+from anabranch.strategies.sync.choice import Conditions, choose
+
+# The paced benchmark on its slow link, where four sites have reached a loss sooner than eight.
+SLOW = Conditions(68_000, 8, 0.3, 0.3, 1e5, 240, "muon", is_on_cpu=True, all_processes=8, is_split=True)
+FAST = SLOW._replace(latency=0.01, bytes_per_second=1e8, may_be_exact=True)
+
+
+def make_arrivals(batches=(6,) * 8, seconds=0.3, **fields):
+    return {f"s{n}#1": Arrival(1, 0, 1, batch=x, step_seconds=seconds, **fields) for n, x in enumerate(batches)}
+
+
+def find(conditions=SLOW, arrivals=None, least=1):
+    return find_surplus(conditions, choose(conditions), arrivals or make_arrivals(), {}, least)
+
+
+def test_eight_equal_sites_on_a_slow_link_keep_the_oldest_four():
+    assert find() == (["s0", "s1", "s2", "s3"], ["s4", "s5", "s6", "s7"])
+
+
+def test_four_sites_on_that_link_all_stay():
+    assert find(SLOW._replace(sites=4, step_seconds=0.54, all_processes=4), make_arrivals([12] * 4, 0.54)) is None
+
+
+def test_slow_sites_are_the_ones_to_stop():
+    assert {"s0", "s2"} <= set(find(arrivals=make_arrivals([3, 7, 3, 7, 7, 7, 7, 7])).stop)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"conditions": FAST},
+        {"conditions": SLOW._replace(has_different_data=True)},
+        {"arrivals": make_arrivals(max_share=0.15)},
+        {"arrivals": make_arrivals(seconds=0.0)},
+        {"least": 7},
+        {"conditions": SLOW._replace(step_seconds=0.001), "arrivals": make_arrivals(seconds=0.001)},
+    ],
+    ids=["fast link", "different data", "too little memory", "untimed steps", "min_sites", "one site is best"],
+)
+def test_no_advice_if_fewer_sites_would_not_help_or_could_not_work(case):
+    assert find(**case) is None
+
+
+def watch(course):
+    observer = SurplusWatch({}, 1)
+    choices = {conditions: choose(conditions) for conditions in set(course)}
+    said = [observer.advise(x, choices[x], make_arrivals(), now) for now, x in enumerate(course)]
+    return {now: text for now, text in enumerate(said) if text}
+
+
+def test_advice_comes_once_after_half_a_minute_and_names_the_sites():
+    [(now, text)] = watch([SLOW] * 100).items()
+    assert now == 30
+    assert text.startswith("4 of these 8 sites would probably reach the same loss sooner.")
+    assert "Stop s4, s5, s6, s7, and the others continue." in text
+
+
+def test_brief_disturbances_give_no_advice():
+    assert not watch(([SLOW] * 20 + [FAST] * 40) * 3)
