@@ -8,6 +8,7 @@ from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
 DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
+TRAINER_ON_LOOPBACK = {"weights": 1_400_000, "step_seconds": 0.38, "bytes_per_second": 1e9, "is_on_cpu": True}
 
 
 @pytest.mark.parametrize(
@@ -15,7 +16,9 @@ DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
     [
         ({}, {}, "allreduce --compress none"),
         ({}, {"compress": "int8"}, "allreduce --compress int8"),
-        (DISTANT | {"sites": 8}, {}, "allreduce --compress fp4"),
+        (DISTANT | {"sites": 8}, {}, "allreduce --compress int8"),
+        (DISTANT | {"sites": 8, "weights": 1_500_000}, {}, "allreduce --compress fp4"),
+        (TRAINER_ON_LOOPBACK, {}, "allreduce --compress none"),
         (DISTANT | {"sites": 8, "optimizer": "muon"}, {}, "allreduce --compress int8"),
         (DISTANT | {"weights": 10**8}, {}, "streaming"),
         (DISTANT | {"weights": 10**8, "must_be_exact": True, "is_split": False}, {}, "allreduce --compress fp4"),
@@ -48,7 +51,7 @@ def test_sites_drop_their_codec_when_the_link_has_recovered():
         choice = review.add(Sample(1.5, 0.01, rate), choice) or choice
         codecs.append(choice.compress)
         assert choice.is_exact
-    assert (codecs[29], codecs[-1]) == ("fp4", "none")
+    assert (codecs[29], codecs[-1]) == ("int8", "none")
 
 
 @pytest.mark.parametrize(

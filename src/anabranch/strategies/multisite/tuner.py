@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.comm.compression import NONE, make_codec
+from anabranch.comm.compression import make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import FlatOptimizer
 from anabranch.sites import (
@@ -195,8 +195,8 @@ class Review:
         shared = self.conditions._replace(sites=max(2, self.conditions.sites))
         if current.is_exact:
             best = self._hesitate(shared, best, rounds)
-        if best.is_exact and best.compress == NONE and best != current:  # It is chosen for its result, not its speed.
-            return best
+        if best.is_exact and count_round_bytes(shared.weights, 2, best) > count_round_bytes(shared.weights, 2, current):
+            return best  # A finer codec is chosen for its result, not its speed.
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
 
     def _hesitate(self, conditions: Conditions, best: Choice, rounds: int) -> Choice:

@@ -62,6 +62,7 @@ _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two 
 _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
 _EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones.
+_CODEC_ALLOWANCE = 1.1  # A codec changes the result, so a finer one or none may take this much longer than it.
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
@@ -89,8 +90,8 @@ _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
 # The time that a round takes from training. On a CPU, the codec and TLS also compete with the steps.
 _SECONDS_PER_ROUND = 12e-3
 _SECONDS_PER_VALUE = 8e-9
-_CODEC_SECONDS_PER_VALUE = 8e-9
-_SECONDS_PER_BYTE = 30e-9
+_CODEC_SECONDS_PER_VALUE = 12e-9
+_SECONDS_PER_BYTE = 8e-9
 _COORDINATOR_SECONDS = 0.3e-3  # for each process and other site, from `benchmarks/sites/coordinator_load.py`
 _COORDINATOR_SHARE = 0.5  # The rest of its one core is for the heartbeats and for newcomers.
 _PROBE_BYTES = 128 << 10
@@ -208,15 +209,17 @@ def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]
 
 
 def _list_affordable(conditions: Conditions, candidates: Sequence[Choice]) -> list[Choice]:
-    """Return the exact ones of the `candidates` that are nearly as fast as local steps, without a codec if possible."""
+    """Return the most exact of the `candidates` that is nearly as fast as local steps, if there is any."""
     exact = [each for each in candidates if each.is_exact and _is_harmless(each, conditions)]
     if not exact:
         return []
     local = [each for each in candidates if not each.is_exact]
     rival = max(local or candidates, key=partial(predict_speed_up, conditions))
     longest = _EXACT_ALLOWANCE * predict_step_seconds(conditions, rival)
-    affordable = [each for each in exact if predict_step_seconds(conditions, each) <= longest]
-    return [each for each in affordable if each.compress == NONE] or affordable
+    seconds = {each: predict_step_seconds(conditions, each) for each in exact}
+    if (shortest := min(seconds.values())) > longest:
+        return []
+    return [each for each in exact if seconds[each] <= max(longest, _CODEC_ALLOWANCE * shortest)][:1]
 
 
 def _is_harmless(exact: Choice, conditions: Conditions) -> bool:
@@ -326,7 +329,8 @@ def predict_work(conditions: Conditions, choice: Choice) -> float:
     """Return the seconds of processor time that each round takes from training."""
     per_value = _SECONDS_PER_VALUE
     if conditions.is_on_cpu:
-        per_value += _CODEC_SECONDS_PER_VALUE + _SECONDS_PER_BYTE * _count_bytes_per_value(choice.compress)
+        per_value += _SECONDS_PER_BYTE * _count_bytes_per_value(choice.compress)
+        per_value += 0.0 if choice.compress == NONE else _CODEC_SECONDS_PER_VALUE
     assumed = _SECONDS_PER_ROUND + per_value * conditions.weights / choice.fragments / conditions.processes
     return conditions.work_scale * assumed
 
