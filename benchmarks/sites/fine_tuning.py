@@ -9,9 +9,9 @@ The command is `candidates/fine_tuning_job.py`. In "lora", the Trainer fine-tune
 "small" it trains a Llama of 1.4M weights on the bytes of that. In "vision", a plain loop fine-tunes all of DINOv2 on
 CIFAR-10, from the folder ANABRANCH_DATA. The sites run it under `anabranch host --no-check` and `anabranch join`.
 
-One site first halves or doubles its rate for as long as the validation loss falls, with a seed of its own. Of a peer's
-variants, the one with the lowest validation loss counts, unless another is 5% faster. Each site has one core. The slow
-site sleeps for as long as its forward and backward passes have taken.
+One site first halves or doubles its rate for as long as the validation loss falls, with a seed of its own. A peer
+runs all its variants with the first seed. The lowest test loss counts, unless another variant is 5% faster. Each site
+has one core. The slow site sleeps for as long as its forward and backward passes have taken.
 
 The start runs from the launch to the first step, and the end from the final weights to the last exit. That includes
 the test loss. Ratios are medians over the seeds. The README's chart is FOLDER/lora.png.
@@ -201,7 +201,7 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
         return results.get(key, run.title, partial(measure, run, data, link, log, options.strategy))
 
     def choose_variant(peer: str) -> Run:
-        runs = [recipe._replace(sites=peer, variant=variant) for variant in VARIANTS[peer]]
+        runs = [recipe._replace(seed=0, sites=peer, variant=variant) for variant in VARIANTS[peer]]
         if options.first_variant:
             return runs[0]
         longest = _CLEARLY_FASTER * min(get(run)["steps"] for run in runs)
