@@ -18,6 +18,7 @@ TRAINER_ON_LOOPBACK = {"weights": 1_400_000, "step_seconds": 0.38, "bytes_per_se
         ({}, {"compress": "int8"}, "allreduce --compress int8"),
         (DISTANT | {"sites": 8}, {}, "allreduce --compress int8"),
         (DISTANT | {"sites": 8, "weights": 1_500_000}, {}, "allreduce --compress fp4"),
+        (DISTANT | {"step_seconds": 1.8}, {}, "allreduce --compress int8"),
         (TRAINER_ON_LOOPBACK, {}, "allreduce --compress none"),
         (DISTANT | {"sites": 8, "optimizer": "muon"}, {}, "allreduce --compress int8"),
         (DISTANT | {"weights": 10**8}, {}, "streaming"),

@@ -6,12 +6,13 @@ from anabranch.sites.log.verdicts import Arrival
 from anabranch.strategies.multisite.advice import SurplusWatch, find_surplus
 from anabranch.strategies.sync.choice import Conditions, choose
 
-# The paced benchmark on its slow link, where four sites have reached a loss sooner than eight.
-SLOW = Conditions(68_000, 8, 0.3, 0.3, 1e5, 240, "muon", is_on_cpu=True, all_processes=8, is_split=True)
+# On the paced benchmark's slow link, eight sites reach a loss as soon as four. With shorter steps, they do not.
+PACED = Conditions(68_000, 8, 0.3, 0.3, 6e4, 240, "muon", is_on_cpu=True, all_processes=8, is_split=True)
+SLOW = PACED._replace(step_seconds=0.15)
 FAST = SLOW._replace(latency=0.01, bytes_per_second=1e8, may_be_exact=True)
 
 
-def make_arrivals(batches=(6,) * 8, seconds=0.3, **fields):
+def make_arrivals(batches=(6,) * 8, seconds=0.15, **fields):
     return {f"s{n}#1": Arrival(1, 0, 1, batch=x, step_seconds=seconds, **fields) for n, x in enumerate(batches)}
 
 
@@ -24,7 +25,7 @@ def test_eight_equal_sites_on_a_slow_link_keep_the_oldest_four():
 
 
 def test_four_sites_on_that_link_all_stay():
-    assert find(SLOW._replace(sites=4, step_seconds=0.54, all_processes=4), make_arrivals([12] * 4, 0.54)) is None
+    assert find(SLOW._replace(sites=4, step_seconds=0.28, all_processes=4), make_arrivals([12] * 4, 0.28)) is None
 
 
 def test_slow_sites_are_the_ones_to_stop():
@@ -35,13 +36,22 @@ def test_slow_sites_are_the_ones_to_stop():
     "case",
     [
         {"conditions": FAST},
+        {"conditions": PACED, "arrivals": make_arrivals(seconds=0.3)},
         {"conditions": SLOW._replace(has_different_data=True)},
         {"arrivals": make_arrivals(max_share=0.15)},
         {"arrivals": make_arrivals(seconds=0.0)},
         {"least": 7},
         {"conditions": SLOW._replace(step_seconds=0.001), "arrivals": make_arrivals(seconds=0.001)},
     ],
-    ids=["fast link", "different data", "too little memory", "untimed steps", "min_sites", "one site is best"],
+    ids=[
+        "fast link",
+        "long steps",
+        "different data",
+        "too little memory",
+        "untimed steps",
+        "min_sites",
+        "one site is best",
+    ],
 )
 def test_no_advice_if_fewer_sites_would_not_help_or_could_not_work(case):
     assert find(**case) is None

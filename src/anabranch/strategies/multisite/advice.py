@@ -19,7 +19,8 @@ from anabranch.utils.formatting import format_bit_rate, format_name_list
 _UNEQUAL_PACE = 0.75
 _SPEED_STEP = 2
 _COUNTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)  # The rule cannot tell closer ones apart.
-_CLEAR_GAIN = 1.05  # that further sites must bring, and that stopping them must bring too
+_CLEAR_GAIN = 1.3  # On the paced benchmark, the rule favors four sites over eight by a quarter too much.
+_NEARLY_BEST = 1.05
 _LASTING_SECONDS = 30.0
 
 
@@ -68,7 +69,7 @@ def find_surplus(
 
     seconds = {x: predict_seconds(x) for x in _COUNTS if least <= x < len(sites) and can_take_batch(x)}
     longest = _predict_equal_step(conditions, choice) / _CLEAR_GAIN
-    longest = min([longest, *(_CLEAR_GAIN * each for each in seconds.values())])
+    longest = min([longest, *(_NEARLY_BEST * each for each in seconds.values())])
     best = next((count for count, each in seconds.items() if each <= longest), 1)
     if best == 1:  # If one site is best, `GainMeter` measures that.
         return None

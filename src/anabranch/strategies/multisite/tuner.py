@@ -61,6 +61,7 @@ _CLEAR_WAIT_SECONDS = 0.5
 _CLEAR_GAIN = 1.5
 _HANDLING_SECONDS = 0.005  # in which the threads at both ends pass on a message of any size
 _PACKET_BYTES = 1500  # A smaller message arrives no sooner, so its time says little about the bandwidth.
+_MEASURABLE_RATE = 1e9  # bytes per second. The time on a faster link is lost in that of the processors.
 _FIRST_SAMPLES = 3
 _RECENT_SAMPLES = 5
 _RECENT_SECONDS = 2.0  # A shorter disturbance changes nothing.
@@ -395,6 +396,7 @@ class Tuner(Chooser):
             verb = "has now chosen" if self._said else "has chosen"
             self._said = self.choice
             is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
+            is_measured &= conditions.bytes_per_second < _MEASURABLE_RATE
             link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
             choice = f"{self.choice.summary}." if is_hosted() else f"--strategy {self.choice.flags}"
             chooser = "the job" if is_hosted() else "auto"

@@ -62,7 +62,7 @@ _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two 
 _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
 _EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones.
-_CODEC_ALLOWANCE = 1.1  # A codec changes the result, so a finer one or none may take this much longer than it.
+_LEAST_CODEC_SAVING = 0.03  # of a step, in waiting for the link. A codec changes the result, so less is not worth it.
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
@@ -216,10 +216,11 @@ def _list_affordable(conditions: Conditions, candidates: Sequence[Choice]) -> li
     local = [each for each in candidates if not each.is_exact]
     rival = max(local or candidates, key=partial(predict_speed_up, conditions))
     longest = _EXACT_ALLOWANCE * predict_step_seconds(conditions, rival)
-    seconds = {each: predict_step_seconds(conditions, each) for each in exact}
-    if (shortest := min(seconds.values())) > longest:
+    affordable = next((each for each in exact if predict_step_seconds(conditions, each) <= longest), None)
+    if affordable is None:
         return []
-    return [each for each in exact if seconds[each] <= max(longest, _CODEC_ALLOWANCE * shortest)][:1]
+    wait = predict_wait(conditions, affordable) + _LEAST_CODEC_SAVING * conditions.step_seconds
+    return [each for each in exact if predict_wait(conditions, each) <= wait][:1]
 
 
 def _is_harmless(exact: Choice, conditions: Conditions) -> bool:
