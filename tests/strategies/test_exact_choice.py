@@ -46,6 +46,14 @@ def test_two_sites_take_local_steps_if_exact_ones_are_a_fifth_longer():
     assert not choose(HOUSE._replace(latency=0.3)).is_exact
 
 
+def test_codec_stays_although_its_small_messages_make_the_link_seem_faster():
+    review, choice, codecs = Review(HOUSE, {}), Choice(0, 1, 0, "fp4"), []
+    for _ in range(100):
+        choice = review.add(Sample(2.0, 0.11, 2.5e6 if choice.compress == "none" else 4e6), choice) or choice
+        codecs.append(choice.compress)
+    assert set(codecs[3:]) == {"int8"}
+
+
 def test_sites_drop_their_codec_when_the_link_has_recovered():
     review, choice, codecs = Review(HOUSE, {}), choose(HOUSE), []
     for rate in [1e6] * 30 + [1e8] * 60:

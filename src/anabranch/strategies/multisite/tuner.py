@@ -69,6 +69,7 @@ _REVIEW_SAMPLES = 16
 _MAX_SAMPLES = 512
 _URGENT_GAIN = 1.12
 _LEAST_GAIN = 1.03
+_RATE_MARGIN = 2  # Small messages make a link seem faster, so without it the codecs would alternate.
 _EVALUATED_ROUNDS = 100  # A warning that the sites gain nothing must hold for most of these.
 _SMALLER = 0.8
 _TEXT_BYTES = 256
@@ -196,8 +197,10 @@ class Review:
         shared = self.conditions._replace(sites=max(2, self.conditions.sites))
         if current.is_exact:
             best = self._hesitate(shared, best, rounds)
-        if best.is_exact and count_round_bytes(shared.weights, 2, best) > count_round_bytes(shared.weights, 2, current):
-            return best  # A finer codec is chosen for its result, not its speed.
+        if _is_finer(best, current):  # It is chosen for its result, not its speed.
+            slower = self.conditions._replace(bytes_per_second=self.conditions.bytes_per_second / _RATE_MARGIN)
+            if _is_finer(cautious := choose(slower, self._given), current):
+                return cautious
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
 
     def _hesitate(self, conditions: Conditions, best: Choice, rounds: int) -> Choice:
@@ -419,6 +422,11 @@ class Tuner(Chooser):
         if warning and is_lasting:
             self._has_warned = True
             notice(warning)
+
+
+def _is_finer(choice: Choice, other: Choice) -> bool:
+    """Return whether `choice` has exact steps that keep more bits of each value than the `other` does."""
+    return choice.is_exact and count_round_bytes(1, 2, choice) > count_round_bytes(1, 2, other)
 
 
 def _explain_cost(conditions: Conditions, exact: Choice) -> str:
