@@ -28,8 +28,9 @@ def test_four_sites_on_that_link_all_stay():
     assert find(SLOW._replace(sites=4, step_seconds=0.28, all_processes=4), make_arrivals([12] * 4, 0.28)) is None
 
 
-def test_slow_sites_are_the_ones_to_stop():
-    assert {"s0", "s2"} <= set(find(arrivals=make_arrivals([3, 7, 3, 7, 7, 7, 7, 7])).stop)
+def test_slow_sites_are_the_ones_to_stop_apart_from_the_first():
+    surplus = find(arrivals=make_arrivals([4, 4, 6, 6, 7, 7, 7, 7]))
+    assert (surplus.keep[0], surplus.stop[-1]) == ("s0", "s1")
 
 
 @pytest.mark.parametrize(

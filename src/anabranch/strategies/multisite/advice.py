@@ -55,8 +55,9 @@ def find_surplus(
     # The fixed part of a step is too uncertain to count, so the steps of fewer sites are assumed too long.
     speeds = {site: each.batch / each.step_seconds for site, each in arrivals.items()}
     typical = statistics.median(speeds.values())
-    # Of sites with about the same speed, the oldest stay. One of those may have the coordinator.
-    sites = sorted(speeds, key=lambda site: round(math.log(typical / speeds[site], _SPEED_STEP)))
+    # The first site may have the coordinator. Of others with about the same speed, the oldest stay.
+    first, *others = speeds
+    sites = [first, *sorted(others, key=lambda site: round(math.log(typical / speeds[site], _SPEED_STEP)))]
 
     def predict_seconds(count: int) -> float:
         share = sum(speeds[site] for site in sites[:count]) / sum(speeds.values())
