@@ -3,7 +3,7 @@
 import pytest
 
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
-from anabranch.strategies.multisite.tuner import Review, Sample, measure_round
+from anabranch.strategies.multisite.tuner import Review, Sample, estimate_round_trip, measure_round
 from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, guess_link, predict_step_seconds
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
@@ -112,3 +112,13 @@ def test_spike_counts_but_a_gradient_out_of_all_proportion_does_not(norm, weight
 )
 def test_near_link_is_measured_with_the_least_codec_that_is_cheap(weights, round_trip, compress):
     assert choose_trial(guess_link(HOUSE._replace(weights=weights), round_trip), {}).compress == compress
+
+
+@pytest.mark.parametrize(
+    ("answer_seconds", "compress"),
+    [((0.0022, 0.0035), "none"), ((0.0047, 0.0074), "none"), ((0.002, 0.02), "fp4")],
+    ids=["loopback", "busy loopback", "another home"],
+)
+def test_time_of_the_threads_does_not_make_a_near_link_seem_distant(answer_seconds, compress):
+    guess = guess_link(HOUSE._replace(weights=1_400_000), estimate_round_trip(*answer_seconds))
+    assert choose_trial(guess, {}).compress == compress

@@ -109,6 +109,14 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     return Sample(step_seconds, max(0.0, total - sending), sent / sending)
 
 
+def estimate_round_trip(*answer_seconds: float) -> float:
+    """Return the network's round trip between sites that the coordinator answers in those times.
+
+    Even on loopback, the threads at both ends take some milliseconds, which must not make a link seem distant.
+    """
+    return sum(max(0.0, each - _HANDLING_SECONDS) for each in answer_seconds)
+
+
 class Review:
     """The decision when to choose again, from the samples since the last change. The `given` options stay fixed.
 
@@ -317,9 +325,9 @@ class Tuner(Chooser):
         job = membership.job
         text = self.text
         if self.choice.is_exact and job and len(job.members) == 1 and membership.position.sites <= 1:
-            round_trip = job.round_trip + max((each["round_trip"] for each in job.candidates.values()), default=0)
+            newcomer = max((each["round_trip"] for each in job.candidates.values()), default=0)
             conditions = self._review.conditions._replace(steps=self._task.total_steps, is_split=bool(job.splits))
-            guess = guess_link(conditions, round_trip)
+            guess = guess_link(conditions, estimate_round_trip(job.round_trip, newcomer))
             text = _to_text(trial) if (trial := choose_trial(guess, self._given)) else ""
         if (text := membership.processes.broadcast_text(text)) != self.text:
             self._adopt(text)
