@@ -3,7 +3,7 @@
 import pytest
 
 from anabranch.sites.log.verdicts import Arrival
-from anabranch.strategies.multisite.advice import SurplusWatch, find_surplus
+from anabranch.strategies.multisite.advice import Surplus, SurplusWatch, find_surplus
 from anabranch.strategies.sync.choice import Conditions, choose
 
 # On the paced benchmark's slow link, eight sites reach a loss as soon as four. With shorter steps, they do not.
@@ -31,6 +31,16 @@ def test_four_sites_on_that_link_all_stay():
 def test_slow_sites_are_the_ones_to_stop_apart_from_the_first():
     surplus = find(arrivals=make_arrivals([4, 4, 6, 6, 7, 7, 7, 7]))
     assert (surplus.keep[0], surplus.stop[-1]) == ("s0", "s1")
+
+
+def test_host_stays_even_if_it_has_returned_last_and_is_slow():
+    *others, last = make_arrivals([7, 7, 7, 7, 6, 6, 4, 4]).items()
+    assert "host" in find(arrivals=dict(others) | {"host#2": last[1]}).keep
+
+
+def test_advice_for_many_sites_leaves_no_name_open():
+    text = Surplus(["host", "east"], [f"s{n}" for n in range(30)]).describe(choose(SLOW))
+    assert "Stop all but host, east. " in text
 
 
 @pytest.mark.parametrize(
@@ -69,7 +79,7 @@ def test_advice_comes_once_after_half_a_minute_and_names_the_sites():
     [(now, text)] = watch([SLOW] * 100).items()
     assert now == 30
     assert text.startswith("4 of these 8 sites would probably reach the same loss sooner.")
-    assert "Stop s4, s5, s6, s7, and the others continue." in text
+    assert "Stop s4, s5, s6, s7. " in text
 
 
 def test_brief_disturbances_give_no_advice():

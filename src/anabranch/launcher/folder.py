@@ -23,11 +23,10 @@ from anabranch.errors import UsageError
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, rename, try_lock
 
 ROOT = Path(".anabranch")
-HOST = "host"
-"""The name of the first site."""
 
 _FORMAT = 1  # of job.json and offer.json
 _PRIVATE_FOLDER = 0o700

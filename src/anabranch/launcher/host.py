@@ -25,7 +25,7 @@ from anabranch.launcher.coordinator import (
     find_local_address,
     is_loopback,
 )
-from anabranch.launcher.folder import HOST, JobFolder, JobRecord, save_token
+from anabranch.launcher.folder import JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.sending import check_sent, choose_files, format_files
@@ -33,6 +33,7 @@ from anabranch.sites import Token, check_address, choose_address, normalize_rela
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
+from anabranch.utils.launch_info import HOST
 from anabranch.utils.output import print_line
 from anabranch.utils.platforms import IS_WINDOWS
 

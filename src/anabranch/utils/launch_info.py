@@ -26,6 +26,9 @@ STORE = "ANABRANCH_STORE"
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 
+HOST = "host"
+"""The name of the site that `anabranch host` runs beside its coordinator."""
+
 # Variables with the rank and the world size. Inner launchers come first, because their processes also inherit the
 # variables of outer launchers.
 _RANK_AND_SIZE_VARIABLES = (

@@ -14,7 +14,8 @@ from anabranch.strategies.sync.choice import (
     predict_speed_up,
     predict_step_seconds,
 )
-from anabranch.utils.formatting import format_bit_rate, format_name_list
+from anabranch.utils.formatting import format_bit_rate
+from anabranch.utils.launch_info import HOST
 
 _UNEQUAL_PACE = 0.75
 _SPEED_STEP = 2
@@ -36,9 +37,10 @@ class Surplus(NamedTuple):
         cause = "Their rounds take too long for this link"
         if not choice.is_exact:
             cause = "Local steps on such small shares learn less, so the job may end sooner, but at a higher loss"
+        surplus = ", ".join(self.stop) if len(self.stop) <= len(self.keep) else f"all but {', '.join(self.keep)}"
         return (
             f"{len(self.keep)} of these {sites} sites would probably reach the same loss sooner. {cause}. Stop "
-            f"{format_name_list(self.stop)}, and the others continue. A larger batch or a faster link can use more."
+            f"{surplus}. The job continues. A larger batch or a faster link can use more."
         )
 
 
@@ -55,8 +57,8 @@ def find_surplus(
     # The fixed part of a step is too uncertain to count, so the steps of fewer sites are assumed too long.
     speeds = {site: each.batch / each.step_seconds for site, each in arrivals.items()}
     typical = statistics.median(speeds.values())
-    # The first site may have the coordinator. Of others with about the same speed, the oldest stay.
-    first, *others = speeds
+    # A host has the coordinator, and so may any first site. Of others with about the same speed, the oldest stay.
+    first, *others = sorted(speeds, key=lambda site: get_name(site) != HOST)
     sites = [first, *sorted(others, key=lambda site: round(math.log(typical / speeds[site], _SPEED_STEP)))]
 
     def predict_seconds(count: int) -> float:
