@@ -102,4 +102,9 @@ def __getattr__(name: str) -> Any:
             "workers=8, cluster='ethernet-1g'). To predict times without training, call anabranch.plan. For several "
             "worker counts, run the command `anabranch simulate`."
         )
+    if name == "SpreadCallback":  # An import would replace the text of an AttributeError.
+        raise ImportError(
+            "Each framework has its own SpreadCallback. Import it from anabranch.integrations.transformers or from "
+            "anabranch.integrations.lightning."
+        )
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -24,29 +24,39 @@ from anabranch.utils.table_writer import Chunk, escape_formulas, is_parquet, wri
 MAX_PROBABILITY_COLUMNS = 1000  # with more classes, the per-class probability columns are omitted
 PROBABILITY_FORMAT = "%.6f"
 _FLOAT32_DIGITS = 7
+_ERROR = "reconstruction error"
 _OWN_COLUMNS = ("line", "file", "index", "label", "class", "probability", "prediction")
 
 
-def write_predictions(predictor: Predictor, data: str, path: Path, keep: Sequence[str] = ()) -> int:
+def write_predictions(
+    predictor: Predictor, data: str, path: Path, keep: Sequence[str] = (), *, with_error: bool = False
+) -> int:
     """Write the predictions for the file or folder `data` to `path` as CSV or Parquet, and return the number of rows.
 
-    The columns of `data` that `keep` names are copied to the result as text.
+    The columns of `data` that `keep` names are copied to the result as text. With `with_error`, a DBN adds each row's
+    reconstruction error.
     """
     float_format = "%.9g" if isinstance(predictor.model, DBN) else "%.15g"
-    chunks = _tabulate_predictions(predictor, data, keep, typed=is_parquet(path))
+    chunks = _tabulate_predictions(predictor, data, keep, typed=is_parquet(path), with_error=with_error)
     return write_table(chunks, path, PROBABILITY_FORMAT if predictor.classifies else float_format)
 
 
-def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], *, typed: bool) -> Iterator[Chunk]:
+def _tabulate_predictions(
+    predictor: Predictor, data: str, keep: Sequence[str], *, typed: bool, with_error: bool
+) -> Iterator[Chunk]:
     """Yield the table of predictions in chunks. If `typed` is set, labels are numbers or booleans where they can be."""
     has_labels, reported = None, set[str]()
-    for content, outputs in predictor.predict_chunks(data, keep=keep):
+    own_columns = (*_OWN_COLUMNS, _ERROR) if with_error else _OWN_COLUMNS
+    for content, results in predictor.predict_chunks(data, keep=keep, with_error=with_error):
+        outputs = results[:, :-1] if with_error else results
         assert content.origin is not None
         has_labels = content.y is not None if has_labels is None else has_labels
         places = content.origin.places
         columns: dict[str, Any] = {content.origin.kind: places if typed else _escape_places(places)}
         for name, cells in content.raw_cells.items():
-            columns[f"input {name}" if name in _OWN_COLUMNS else name] = cells
+            columns[f"input {name}" if name in own_columns else name] = cells
+        if with_error:
+            columns[_ERROR] = results[:, -1]
         classes = predictor.class_labels(outputs.shape[1]) if predictor.classifies else None
         if has_labels:
             columns["label"] = (np.full(len(outputs), "") if content.y is None else content.y).astype(str)

@@ -26,7 +26,7 @@ from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.tables.encoding import Column, encode_examples, index_categories
 from anabranch.data.tensors import Array, example_shape_of, feature_tensor
-from anabranch.errors import UsageError, unknown_name, using_python_option_names
+from anabranch.errors import UsageError, flag, unknown_name, using_python_option_names
 from anabranch.models import DBN
 from anabranch.models.modes import eval_mode
 from anabranch.objectives import Outputs
@@ -196,6 +196,14 @@ class Predictor:
         encoder = replace(self, model=hidden, classifies=False, preparation=replace(self.preparation, targets=None))
         return encoder._compute_outputs(rows)
 
+    def reconstruction_error(self, rows: Any) -> Array:
+        """Return the squared error of each scaled row after a pass up and down a DBN without labels, of shape [n].
+
+        An outlier has a large one.
+        """
+        with using_python_option_names(), default_modes(self._weight.device.type):
+            return np.concatenate([outputs[:, -1] for _, outputs in self.predict_chunks(rows, with_error=True)])
+
     def export_inputs(self, rows: Any, inputs: Literal["raw", "scaled"] = "raw") -> Array:
         """Convert `rows` to the input array of a model that `anabranch export` wrote.
 
@@ -228,14 +236,26 @@ class Predictor:
                     parts.append((index_categories(x, content.words or {}, encoding) if encoding else x).to(dtype))
             return np.asarray(torch.cat(parts).numpy())
 
-    def predict_chunks(self, rows: Any, *, keep: Sequence[str] = ()) -> Iterator[tuple[Content, Array]]:
+    def predict_chunks(
+        self, rows: Any, *, keep: Sequence[str] = (), with_error: bool = False
+    ) -> Iterator[tuple[Content, Array]]:
         """Yield each chunk of `rows` with the model's outputs for it, for data that is too large to process at once.
 
         The outputs are class probabilities, regression values, or the top layer's activations of a DBN. The cells of
-        the table columns that `keep` names are in each chunk's `kept`.
+        the table columns that `keep` names are in each chunk's `kept`. With `with_error`, a last column has each
+        row's `reconstruction_error`.
         """
+        if with_error and not isinstance(self.model, DBN):
+            raise UsageError(
+                "This model was trained with labels, so it has no reconstruction error. Train an RBM or an autoencoder "
+                f"with {flag('labels', 'none')}."
+            )
         for content, examples in self._iter_examples(rows, keep):
-            yield content, torch.cat(list(self._iter_outputs(examples))).numpy()
+            outputs = torch.cat(list(self._iter_outputs(examples)))
+            if with_error:
+                errors = [self._measure_error(batch.x) for batch in evaluation_batches(examples, self._weight.dtype)]
+                outputs = torch.column_stack([outputs, torch.cat(errors)])
+            yield content, outputs.numpy()
 
     parts = predict_chunks  # deprecated
 
@@ -325,6 +345,11 @@ class Predictor:
     def _iter_outputs(self, examples: Examples) -> Iterator[Tensor]:
         for batch in evaluation_batches(examples, self._weight.dtype):
             yield self._forward(batch.x)
+
+    @torch.no_grad()
+    def _measure_error(self, x: Tensor) -> Tensor:
+        assert isinstance(self.model, DBN)
+        return (x - self.model.reconstruct(x.to(self._weight.device)).cpu()).square().sum(1)
 
     @torch.no_grad()
     def _forward(self, x: Tensor) -> Tensor:

@@ -152,6 +152,7 @@ model, it prints the loss and the perplexity per token. For data without labels,
 """
 
 _STREAM = int.from_bytes(b"evalu")
+_ROUNDING = 1e-6
 
 
 @dataclass(frozen=True)
@@ -312,12 +313,31 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
             f"Cannot evaluate the classifier on {selection.name}, which has no labels. Pass labeled data, or write "
             "the predictions with --predictions FILE.csv."
         )
-    # The run's own test set is not checked, because scaling may leave it slightly outside [0, 1].
-    if config.model.units == "bernoulli" and options.data is not None:
+    if config.model.units == "bernoulli" and options.scale is not None:
         check_unit_interval(selection.examples, selection.name)
+    elif config.model.units == "bernoulli" and options.data is not None:
+        _report_outliers(trained, selection)
     rng = generator(_STREAM) if config.training.pretraining == "contrastive" else None
     fits, stack_error = evaluate_layers(trained.dbn, batches, rng)
     return format_layer_fits(trained.dbn, fits, stack_error), layer_fits_json(trained.dbn, fits, stack_error)
+
+
+def _report_outliers(trained: TrainedRun, selection: Selection) -> None:
+    """Give a notice if the run's scaling has left values of `selection` outside [0, 1], which its units cannot give."""
+    rows = 0
+    features = set[int]()
+    for batch in iterate_batches(trained, selection):
+        is_outside = (batch.x < -_ROUNDING) | (batch.x > 1 + _ROUNDING)
+        rows += int(is_outside.any(1).sum())
+        features.update(is_outside.any(0).nonzero().view(-1).tolist())
+    if not rows:
+        return
+    names = [column.name for column in selection.encoding for _ in range(column.width)]
+    place = f"the column '{names[min(features)]}'" if names else f"feature {min(features) + 1}"
+    notice(
+        f"Values of {format_count(rows, 'example')} lie outside the training range, as in {place}, which raises the "
+        "reconstruction error. For that of each row, run `anabranch predict` with --reconstruction-error."
+    )
 
 
 def _select_examples(options: Arguments, trained: TrainedRun) -> Selection:

@@ -12,7 +12,7 @@ from anabranch.api.loading import load_trained_run
 from anabranch.api.predictions import write_predictions
 from anabranch.api.predictor import Predictor
 from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
-from anabranch.utils.command_line import parse_options
+from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.formatting import COLUMNS, split_names
 from anabranch.utils.notices import reporting_replaced
 from anabranch.utils.output import print_line
@@ -39,6 +39,8 @@ class Arguments:
     """Output file (.csv or .parquet), replaced if it exists, or - for standard output. Default: RUN/predictions.csv."""
     keep: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
     """Comma-separated columns of DATA, such as identifiers, to copy to the output unchanged."""
+    reconstruction_error: Annotated[bool, NOT_NEGATABLE] = False
+    """Add each row's reconstruction error, which is large for an outlier. It needs a model without labels."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -51,7 +53,9 @@ def main(arguments: Sequence[str]) -> int:
     check_table_path(path)
     use_threads(trained.config)
     with reporting_replaced(path):
-        count = write_predictions(Predictor.from_trained(trained), options.data, path, split_names(options.keep or ""))
+        predictor = Predictor.from_trained(trained)
+        keep = split_names(options.keep or "")
+        count = write_predictions(predictor, options.data, path, keep, with_error=options.reconstruction_error)
     if is_stream(path):
         return 0
     if not is_parquet(path):

@@ -378,11 +378,13 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
         choose = None
         order = None
         if config.behavior.checked_tables and _is_typed_table(parts):
-            from anabranch.data.tables.holdout import choose_test_rows, order_by_content  # imports pandas
+            from anabranch.data.tables import holdout  # imports pandas
 
-            choose = partial(choose_test_rows, train, parts.columns)
+            choose = partial(holdout.choose_test_rows, train, parts.columns)
             if config.behavior.content_order:
-                order = order_by_content(train, parts.categories or {}, config.seed)
+                order = holdout.order_by_content(train, parts.categories or {}, config.seed)
+                if parts.table and train.labels is not None and config.test_fraction:
+                    holdout.warn_of_times(parts.table)
         train, test = split(train, config.seed, config.test_fraction, choose=choose, order=order)
     train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:

@@ -11,7 +11,12 @@ from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
 from anabranch.integrations.frameworks.attach import attach
-from anabranch.integrations.frameworks.attachment import SHARDING_REMEDY, Attachment, Settings
+from anabranch.integrations.frameworks.attachment import (
+    SHARDING_REMEDY,
+    Attachment,
+    Settings,
+    make_wrong_callback_error,
+)
 from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter, get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
@@ -83,6 +88,12 @@ class SpreadCallback(Callback):
                 f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer. "
                 + SHARDING_REMEDY
             )
+
+    def on_init_end(self, *_: Any, **__: Any) -> None:
+        """Reject a trainer of transformers, which alone has this hook."""
+        raise make_wrong_callback_error("transformers")
+
+    on_train_begin = on_init_end
 
     def on_load_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Remember each rank's strategy state from `checkpoint`, so that `on_train_start` can restore it."""

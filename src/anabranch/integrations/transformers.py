@@ -13,6 +13,7 @@ from anabranch.integrations.frameworks.attachment import (
     Attachment,
     Settings,
     check_not_sharded,
+    make_wrong_callback_error,
     names_sites,
 )
 from anabranch.integrations.frameworks.transformers.adapter import TrainerAdapter
@@ -63,6 +64,10 @@ class SpreadCallback(TrainerCallback):
         self._tokens_seen: int | None = None
         self._site: TrainerSite | None = None
         self.replica: Spread | None = None
+
+    def setup(self, *_: Any, **__: Any) -> None:
+        """Reject a trainer of Lightning, which alone has this hook."""
+        raise make_wrong_callback_error("lightning")
 
     def on_init_end(self, *_: Any, **objects: Any) -> None:
         """Reject a sharded model before the trainer fails to wrap it in DDP."""

@@ -8,7 +8,15 @@ from functools import cached_property
 from typing import Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.sites.definition import JobDefinition, Property, Scalar, format_difference, hash_text, shorten
+from anabranch.sites.definition import (
+    SPLIT_BATCHES,
+    JobDefinition,
+    Property,
+    Scalar,
+    format_difference,
+    hash_text,
+    shorten,
+)
 from anabranch.sites.log.job import SITE_NAME, Job, get_size, is_sharded
 from anabranch.sites.system import System
 from anabranch.sites.transport.direct.network import Network
@@ -194,6 +202,10 @@ class SiteSettings:
         if not differences and list(job.settings) != list(self.definition.settings):
             differences["order"] = "the parameters have another order here than in the job"
         differences |= self.definition.list_batch_differences(job, splits)
+        if SPLIT_BATCHES in differences:  # Only a site that splits has some settings, so their lack is a consequence.
+            for name in job.settings.keys() ^ self.definition.settings.keys():
+                if not name.startswith(_PER_PARAMETER):
+                    del differences[name]
         if is_running and job.min_sites != self.min_replicas:
             differences[_MIN_SITES] = format_difference(_MIN_SITES, self.min_replicas, job.min_sites)
         return explain_differences(differences, {_SIZE: _SIZE_REMEDY, _MIN_SITES: _MIN_SITES_REMEDY, **self.remedies})

@@ -14,16 +14,24 @@ from anabranch.training.config.schema import Config
 
 
 @contextmanager
-def suggesting_language_model(config: Config, data: object) -> Iterator[None]:
-    """Add advice to the error of a built-in model that cannot read `data`, if that looks like text or token ids."""
+def suggesting_language_model(config: Config, data: object, *, is_adopted: bool = False) -> Iterator[None]:
+    """Add advice to the error of a built-in model that cannot read `data`, if that looks like text or token ids.
+
+    If the model `is_adopted` from a job, only the data can be wrong.
+    """
     try:
         yield
     except (DataError, UsageError) as error:
-        has_labels = config.data.target is not None or config.data.labels is not None
+        has_labels = not is_adopted and (config.data.target is not None or config.data.labels is not None)
         if has_labels or not config.model.description.is_built_in or not isinstance(data, str | os.PathLike):
             raise
         if not (content := _guess_language_data(Path(data))):
             raise
+        if is_adopted:
+            raise type(error)(
+                f"{data} seems to hold {content}, but the job trains {config.model.model} on a table or on images. "
+                "Pass a copy of the job's data, or other data of that kind."
+            ) from error.__cause__
         model = flag("model", "gpt") if content == "text" else flag("model", "125M")
         raise type(error)(
             f"{data} seems to hold {content}, which needs a language model. Pass one, such as {model}. If it is a "

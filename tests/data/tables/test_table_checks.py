@@ -193,3 +193,14 @@ def test_predictions_stay_medians_if_a_few_rows_dominate_the_total(tmp_path):
     data, notices = load(frame, tmp_path / "t.csv", log_target="yes")
     assert data.preparation.targets.correction is None
     assert "Predictions are medians" in notices
+
+
+def test_random_test_rows_of_a_table_with_times_get_a_notice(tmp_path):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"when": pd.date_range("2024-01-01", periods=200, freq="h"), "x": rng.normal(size=200)})
+    frame["y"] = rng.normal(size=200).cumsum()
+    path = tmp_path / "series.csv"
+    assert "their 'when' lies between those of the training rows" in load(frame, path)[1]
+    frame[160:].to_csv(tmp_path / "latest.csv", index=False)
+    assert "too good" not in load(frame[:160], path, test_data=str(tmp_path / "latest.csv"))[1]
+    assert "too good" not in load(frame.drop(columns="when"), path)[1]

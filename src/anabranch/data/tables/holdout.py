@@ -12,6 +12,7 @@ from anabranch.data.examples import Examples
 from anabranch.data.tables.columns import CategoryNames
 from anabranch.data.tables.evidence import identifies_groups, number_rows
 from anabranch.data.tables.roles import has_id_name
+from anabranch.data.tables.schema import TableSchema
 from anabranch.data.tensors import Array
 from anabranch.errors import flag
 from anabranch.utils.notices import notice
@@ -66,6 +67,16 @@ def choose_test_rows(examples: Examples, names: Sequence[str], order: Tensor, co
         sample = np.sort(order.numpy()[np.sort(np.unique(distinct[order.numpy()], return_index=True)[1])][:_MAX_ROWS])
         _warn_of_identifier(x, y, names, sample, is_test, is_regression=examples.has_targets)
     return torch.from_numpy(is_test)
+
+
+def warn_of_times(table: TableSchema) -> None:
+    """Warn that random test rows lie between the training rows in time, if `table` has a column of dates or times."""
+    if column := next((each for each in table.columns if each.type == "date"), None):
+        notice(
+            f"The test rows are drawn at random, so their '{column.title}' lies between those of the training rows. If "
+            "the model is to predict later rows, the test score may be too good. For an honest one, pass the latest "
+            f"rows as {flag('test_data')}."
+        )
 
 
 def _number_examples(x: Array, y: Array, *, shuffled: bool) -> Array:

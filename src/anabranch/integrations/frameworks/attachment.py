@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
-from anabranch.errors import CheckpointError, UsageError
+from anabranch.errors import CheckpointError, UsageError, using_python_option_names
 from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
 from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.integrations.spread.connection import open_spread_session
@@ -26,7 +26,7 @@ from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwra
 from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.strategies.registry.parser import StrategyLike, split_keywords
+from anabranch.strategies.registry.parser import StrategyLike, check_strategy_form
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
@@ -60,12 +60,8 @@ class Settings:
     options: Mapping[str, Any] = dataclasses.field(repr=False)  # They may include a token.
 
     def __post_init__(self) -> None:
-        strategy = split_keywords(self.strategy)[0]
-        if not isinstance(strategy, str) and not hasattr(strategy, "run"):
-            raise UsageError(
-                f"The strategy must be a name or a strategy object, got {type(self.strategy).__name__}. Write, for "
-                "example, SpreadCallback('diloco', every=100)."
-            )
+        with using_python_option_names():
+            check_strategy_form(self.strategy)
         for name in sorted(set(self.options) & {*LOOP_ARGUMENTS} - {"agree"}):
             if not isinstance(self.options[name], LoopPlan):
                 raise UsageError(
@@ -75,6 +71,14 @@ class Settings:
     def with_defaults(self, **options: Any) -> "Settings":
         """Return these settings with those of the `options` that the user has not set."""
         return dataclasses.replace(self, options={**options, **self.options})
+
+
+def make_wrong_callback_error(framework: str) -> UsageError:
+    """Return the error for a trainer of `framework`, the name of a module here, that has the other's callback."""
+    return UsageError(
+        f"This trainer belongs to {framework}, but its SpreadCallback is for another framework. Write: from "
+        f"anabranch.integrations.{framework} import SpreadCallback"
+    )
 
 
 class TrainerParts(NamedTuple):

@@ -212,8 +212,10 @@ def _describe_unsupported(strategy: Strategy) -> str:
     return f"{name} with the option 'client_fraction'. Remove that option"
 
 
-def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
-    parsed = parse_strategy(argument, options)
+def resolve_strategy(
+    argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None, parameters: Collection[str] = ()
+) -> Strategy:
+    parsed = parse_strategy(argument, options, parameters=parameters)
     strategy = parsed.make(DEFAULT_RULE)
     if strategy is parsed.user_strategy and rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError(

@@ -251,7 +251,7 @@ class Spread:
             value = loss.item() if isinstance(loss, Tensor) else loss
             self._elastic_group.membership.progress.count(float(value), tokens=int(tokens))
 
-    def prepare(self, loader: Iterable[T], *, keep_order: bool = False) -> "PreparedLoader[T]":
+    def prepare(self, loader: Iterable[T], *others: object, keep_order: bool = False) -> "PreparedLoader[T]":
         """Return a loader to use in place of `loader` in a loop over epochs. Every rank must call this method.
 
         It yields one pass each time, in an order of this worker's own. A pass is as long as the longest loader of the
@@ -262,6 +262,7 @@ class Spread:
 
         Args:
             loader: The training batches, such as a `DataLoader`, a list or a stream.
+            others: Nothing. Unlike Accelerate's `prepare`, this one takes no model or optimizer.
             keep_order: Whether to keep the loader's own order, as a curriculum needs.
 
         Example:
@@ -279,6 +280,11 @@ class Spread:
             >>> replica.steps
             6
         """
+        if others:
+            raise UsageError(
+                f"prepare takes one loader, but got {1 + len(others)} arguments. spread already has the model and the "
+                "optimizer, so write: loader = replica.prepare(loader)"
+            )
         self._check_connected("prepare")
         return self._epochs.prepare(loader, keep_order=keep_order)
 

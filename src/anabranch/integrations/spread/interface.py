@@ -1,5 +1,6 @@
 """`anabranch.spread`, which adds a distributed training strategy to a training loop that the user writes."""
 
+import inspect
 import json
 import os
 import re
@@ -247,7 +248,7 @@ def spread(
 
             fixed_sites = None if start_sites or split_batches else min_sites
             strategy = choose_site_strategy(store, fixed_sites, deadline, options)
-        resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch)
+        resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch, _PARAMETERS)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy, splits=bool(split_batches))
         check_split(split_batches, examples_per_step, loss_reduction, max_share)
@@ -377,6 +378,9 @@ def spread(
             if managed or joined or split_batches:
                 start_managing(replica, managed, joined)
             return replica
+
+
+_PARAMETERS = frozenset(inspect.signature(spread).parameters) - {"options", "world", "min_replicas"}
 
 
 def _check_mpi_group(module: nn.Module, backend: World, *, has_sites: bool) -> None:

@@ -59,9 +59,11 @@ class Remarks:
             warning = f"The round at step {commit.step:,} has no update from the site {name}, because {reason}."
             if reason == FINISHED:
                 warning += (
-                    " The job continues without that finished site, and may forget its data. To end together, take "
-                    "the batches from replica.prepare or replica.batches."
+                    " The job continues without that finished site, and may forget its data. To end together, give "
+                    "all sites the same number of epochs or steps."
                 )
+            if reason == FINISHED and not commit.splits:  # A loop that splits already has a prepared loader.
+                warning += " With data of different sizes, a loop also needs replica.prepare or replica.batches."
             yield warning
         for name in map(get_name, list_misplaced(commit)):
             self._misplaced[name] += 1

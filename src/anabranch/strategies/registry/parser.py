@@ -4,6 +4,7 @@ It accepts a name, a name with options such as "diloco --every 4", a class, an o
 dict of keywords. The options and their types come from the fields that the strategy declares.
 """
 
+import os
 import re
 import reprlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -13,7 +14,7 @@ from functools import cache
 from typing import Any, get_args, get_type_hints
 
 from anabranch.comm.compression import NONE
-from anabranch.errors import UsageError, find_closest_name, flag
+from anabranch.errors import ANY_TOKEN_PREFIX, UsageError, find_closest_name, flag
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
@@ -32,6 +33,7 @@ from anabranch.strategies.registry.catalogue import (
 from anabranch.strategies.registry.declaration import FIELD_PREFIX, Capabilities, CustomField
 from anabranch.strategies.registry.field_names import report_yielded, select_yielding_flags
 from anabranch.utils.fields import Option
+from anabranch.utils.imports import is_import_path
 from anabranch.utils.option_names import to_standard_name, to_standard_value, to_stored_name, to_stored_value
 from anabranch.utils.platforms import split_arguments
 from anabranch.utils.type_hints import split_type
@@ -49,6 +51,7 @@ SERVER_OPTIONS: dict[str, tuple[Any, ...]] = {
 }
 """The options that together set a strategy's field `hosting`, and the types or values that each accepts."""
 _FLAG = re.compile(r"--?[a-zA-Z]")
+_TOKEN = re.compile(rf"{ANY_TOKEN_PREFIX.pattern}\S+|\S*\.token")
 _SWITCH_VALUES = ("True", "False", "None")
 
 
@@ -103,7 +106,11 @@ class ParsedStrategy:
 
 
 def parse_strategy(
-    argument: StrategyLike, keywords: Mapping[str, Any] | None = None, reserved: Collection[str] = ()
+    argument: StrategyLike,
+    keywords: Mapping[str, Any] | None = None,
+    reserved: Collection[str] = (),
+    *,
+    parameters: Collection[str] = (),
 ) -> ParsedStrategy:
     """Split `argument` into a strategy and its options, and check their types.
 
@@ -111,10 +118,12 @@ def parse_strategy(
         argument: The strategy in any form.
         keywords: More options of the strategy, by their stored names. Its constructor gets their values unchanged.
         reserved: The caller's own options. In a text, `field_names.py` decides between these and a user's fields.
+        parameters: The caller's own keywords, one of which an unknown keyword may have meant.
 
     Raises:
         UsageError: The strategy is unknown, or an option is set twice or has an invalid value.
     """
+    check_strategy_form(argument)
     strategy, paired = split_keywords(argument)
     words: list[str] = []
     if isinstance(strategy, str):
@@ -145,8 +154,7 @@ def parse_strategy(
         else:
             added.append((key, fields[key].convert(to_stored_value(key, value), key)))
     for key in sorted((keywords or {}).keys() - fields.keys() - capabilities.takes.keys()):
-        known = ", ".join(to_standard_name(x) for x in fields if not x.startswith(FIELD_PREFIX))
-        raise UsageError(f"Strategy {name} has no option {to_standard_name(key)}. Its options are: {known or 'none'}.")
+        raise _make_keyword_error(name, to_standard_name(key), fields, parameters)
     for key, value in (*added, *(keywords or {}).items()):
         if key in options:
             raise UsageError(f"{flag(key)} is set both as an argument and in '{text}'. Remove one of them.")
@@ -157,6 +165,37 @@ def parse_strategy(
             "it to the constructor, as in DiLoCo(every=100), or pass the class instead of an object."
         )
     return ParsedStrategy(name, user_strategy, options, tuple(others), tuple(words), " ".join([written, *words]))
+
+
+def check_strategy_form(argument: object) -> None:
+    """Raise a `UsageError` if `argument` is none of the forms of a strategy, as when another argument has its place."""
+    strategy = split_keywords(argument)[0]
+    is_token = isinstance(strategy, str) and bool(_TOKEN.fullmatch(strategy.strip())) and not is_import_path(strategy)
+    if is_token or isinstance(strategy, os.PathLike):
+        raise UsageError(
+            f"The argument for the strategy is a token or a file. Pass a site's token as {flag('token_file', 'FILE')}, "
+            "and name a strategy such as diloco, or none."
+        )
+    if isinstance(strategy, str | type) or callable(getattr(strategy, "run", None)):
+        return
+    if isinstance(strategy, Mapping):
+        raise UsageError(
+            "The argument for the strategy is a dict. To pass its entries as keywords, put two stars before it, as in "
+            "spread(model, optimizer, **site) or SpreadCallback(**site)."
+        )
+    raise UsageError(
+        f"The strategy must be a name or a strategy object, got {type(strategy).__name__}. Pass a name such as "
+        "'diloco', or an object with a run(task, comm) method."
+    )
+
+
+def _make_keyword_error(name: str, keyword: str, fields: Collection[str], parameters: Collection[str]) -> UsageError:
+    """Return the error for a `keyword` that is none of the `fields` of the strategy `name`, nor of the `parameters`."""
+    known = [to_standard_name(x) for x in fields if not x.startswith(FIELD_PREFIX)]
+    closest = find_closest_name(keyword, [*known, *parameters], cutoff=0.7)
+    if closest in parameters:
+        return UsageError(f"There is no argument {keyword}. Did you mean {closest}?")
+    return UsageError(f"Strategy {name} has no option {keyword}. Its options are: {', '.join(known) or 'none'}.")
 
 
 def prefix_field_flags(words: Sequence[str], fields: Iterable[CustomField], reported: Collection[str]) -> list[str]:

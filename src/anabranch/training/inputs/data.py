@@ -53,7 +53,7 @@ def load_data(config: Config, data_note: DataRecord | None = None, shared: Prepa
         log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
     load_with = partial(_load, data_note=data_note, shared=data_note.shared_preparation if data_note else shared)
-    with suggesting_language_model(config, config.data.data):
+    with suggesting_language_model(config, config.data.data, is_adopted=shared is not None):
         dataset = match_model_width(load_with(config), config, load_with)
     log_dataset(dataset)
     return with_validation(dataset, config)
