@@ -16,9 +16,11 @@ import anabranch
 from anabranch.api.strategy_argument import FIT
 from anabranch.cli.main import COMMANDS, main
 from anabranch.data.sources import LOAD
-from anabranch.errors import UsageError, flag, spell_options, using_python_option_names
+from anabranch.errors import AnabranchError, UsageError, flag, spell_options, using_python_option_names
 from anabranch.strategies.registry.parser import list_strategy_options
 from anabranch.training.config.arguments import TrainArguments
+from anabranch.training.config.schema import Config
+from anabranch.training.inputs.data import load_data
 from anabranch.utils.command_line import list_options
 from anabranch.utils.command_options import HelpRequest
 from anabranch.utils.notices import Notice
@@ -193,3 +195,11 @@ def test_plan_mentions_missing_data_and_names_its_own_arguments():
     with pytest.warns(Notice, match=r"no-such\.bin does not exist"):
         plan = anabranch.plan("1B", "h100", gpus=8, steps=10, strategies=["diloco"], curves=False, data="no-such.bin")
     assert "in Python, comparison=" in " ".join(plan.notes)
+
+
+def test_text_at_a_site_of_a_table_job_is_not_answered_with_another_model(tmp_path):
+    (text := tmp_path / "book.txt").write_text("It was a dark and stormy night, and the rain fell in torrents.\n" * 50)
+    shared = anabranch.load("digits").preparation
+    with pytest.raises(AnabranchError, match="the job trains mlp on a table") as caught:
+        load_data(Config().with_options(data=str(text), model="mlp"), shared=shared)
+    assert "gpt" not in str(caught.value)

@@ -6,7 +6,7 @@
 The folder, by default `benchmarks/published/scaling`, holds `steps.csv`, `collectives.csv` or both. They are written to
 OUT with the column `predicted_seconds`, beside a plot. In each group of steps, the first row with the fewest GPUs
 calibrates the speed of computation and is not scored. A row that cannot be expressed has no prediction, and counts as
-an error of 100%. See `docs/validation.md`.
+an error of 100%. See `docs/reference/validation.md`.
 """
 
 import argparse

@@ -29,6 +29,7 @@ from anabranch.training.config.tables import read_toml
 
 NO_CODE = (
     "text",
+    "console",
     "diff",
 )
 """Languages of the blocks that are not run. Any other language needs a handler."""

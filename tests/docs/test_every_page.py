@@ -68,5 +68,5 @@ def link_resolves(page: str, target: str) -> bool:
     return not anchor or anchor in anchors(str(resolved.relative_to(ROOT)))
 
 
-def test_the_guides_have_at_most_20000_words() -> None:
-    assert sum(len(path.read_text(encoding="utf-8").split()) for path in (ROOT / "docs").glob("*.md")) <= 20_000
+def test_the_guides_have_at_most_15500_words() -> None:
+    assert sum(len(path.read_text(encoding="utf-8").split()) for path in (ROOT / "docs").glob("*.md")) <= 15_500

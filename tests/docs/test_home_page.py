@@ -1,19 +1,17 @@
-"""docs/home.md: the commands on the page are those that its plan has saved."""
+"""docs/home.md: two sites train one model, and the plan begins with its answer."""
 
-import re
-
-from markdown_pages import read, texts
 from running import Ran
-
-import anabranch
 
 PAGE = "docs/home.md"
 
 
-def test_guide_runs_the_job_that_it_has_planned(ran: Ran) -> None:
-    row = anabranch.Plan.load(ran.folder / "plan")["auto"]
-    assert f"{row.join_commands[0]}\n" in texts(PAGE, "text")
-    scripts = re.findall(r"^sh (\S+)\.sh$", read(PAGE), re.MULTILINE)
-    assert [(ran.folder / f"{name}.{kind}").exists() for name in scripts for kind in ("sh", "ps1")] == 6 * [True]
-    (folder,) = set(re.findall(r"(?:sample|export) (runs/\S+)", read(PAGE)))
-    assert f" --out {folder} " in row.commands[1]
+def test_both_sites_end_with_the_model_that_is_sampled(ran: Ran) -> None:
+    first, second = (ran.folder / "runs" / site for site in ("job-1", "job-1-site2"))
+    assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
+    assert "It was" in ran.command_results("anabranch", "sample")[0].output
+
+
+def test_plan_says_first_whether_the_other_site_helps(ran: Ran) -> None:
+    output = ran.command_results("anabranch", "plan")[0].output
+    assert output.startswith("The other site helps")
+    assert len(output.splitlines()) <= 30

@@ -9,7 +9,7 @@ from markdown_pages import texts
 from running import Ran, StepResult
 
 PAGE = "docs/python.md"
-NETWORK, DATA, SHIFTED, OPTIMIZERS, BEST, RESUMABLE, CALLBACK = texts(PAGE, "python")
+NETWORK, DATA, OPTIMIZERS, BEST, RESUMABLE, CALLBACK = texts(PAGE, "python")
 
 
 def result_of(ran: Ran, program: str) -> StepResult:
@@ -62,10 +62,6 @@ def test_regression_example_reaches_low_test_loss(ran: Ran) -> None:
     result = result_of(ran, DATA)
     assert result.names["trained"].test_loss < 0.1 * result.names["y"].var()
     assert "mean squared error" in result.output
-
-
-def test_documented_example_that_trains_on_shifted_digit_images_reaches_low_test_error(ran: Ran) -> None:
-    assert result_of(ran, SHIFTED).names["trained"].test_error < 0.3
 
 
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")

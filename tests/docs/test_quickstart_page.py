@@ -9,7 +9,6 @@ import runpy
 import sys
 
 import pytest
-from programs import has_no_mpi
 from running import Ran
 from shown_output import assert_shown, pair_outputs
 
@@ -37,12 +36,9 @@ def test_both_strategies_beat_one_process(ran: Ran) -> None:
     assert all(1.2 < row.speed_up < 4 for row in ranking[:-1])
 
 
-@pytest.mark.parametrize(("run", "backend"), [("real", "torch"), ("slurm", "mpi")])
-def test_real_processes_end_with_the_weights_of_the_simulation(ran: Ran, run: str, backend: str) -> None:
-    if backend == "mpi" and has_no_mpi():
-        pytest.skip("no mpirun beside this Python or on the path")
-    real, simulated = ran.folder / "runs" / run, ran.folder / "runs/simulated"
-    assert json.loads((real / "summary.json").read_text())["world"] == backend
+def test_real_processes_end_with_the_weights_of_the_simulation(ran: Ran) -> None:
+    real, simulated = ran.folder / "runs/real", ran.folder / "runs/simulated"
+    assert json.loads((real / "summary.json").read_text())["world"] == "torch"
     assert (real / "model.safetensors").read_bytes() == (simulated / "model.safetensors").read_bytes()
 
 

@@ -90,7 +90,7 @@ class SpreadCallback(Callback):
             )
 
     def on_init_end(self, *_: Any, **__: Any) -> None:
-        """Reject a trainer of transformers, which alone has this hook."""
+        """Reject a trainer of transformers, which alone has these hooks."""
         raise make_wrong_callback_error("transformers")
 
     on_train_begin = on_init_end

@@ -66,8 +66,10 @@ class SpreadCallback(TrainerCallback):
         self.replica: Spread | None = None
 
     def setup(self, *_: Any, **__: Any) -> None:
-        """Reject a trainer of Lightning, which alone has this hook."""
+        """Reject a trainer of Lightning, which alone has these hooks."""
         raise make_wrong_callback_error("lightning")
+
+    on_exception = setup
 
     def on_init_end(self, *_: Any, **objects: Any) -> None:
         """Reject a sharded model before the trainer fails to wrap it in DDP."""

@@ -18,15 +18,15 @@ from anabranch.utils.formatting import (
 from anabranch.utils.platforms import IS_WINDOWS
 from anabranch.utils.tables import format_table
 
-# Keep these figures equal to those in docs/validation.md.
+# Keep these figures equal to those in docs/reference/validation.md.
 EXPECTED_ERROR = (
     "Expected error: against published runs on GPUs, the median error is about 9% for memory, 15% for a dense model's "
     "step, and 25% for the step with experts or a long context. Badly tuned jobs took several times as long. See "
-    "docs/validation.md."
+    "docs/reference/validation.md."
 )
 UNKNOWN_CPU_ERROR = (
     "Expected error: the speeds of a CPU preset may be far from yours. Time a step and pass --step-seconds (in Python, "
-    "step_seconds), or use `anabranch calibrate`. See docs/validation.md."
+    "step_seconds), or use `anabranch calibrate`. See docs/reference/validation.md."
 )
 _UNKNOWN = "-"
 

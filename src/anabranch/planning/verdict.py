@@ -7,7 +7,7 @@ from anabranch.planning.figures import MARGIN, NEAR_TIE, PlanFigures, PlanRow, g
 from anabranch.utils.formatting import capitalize_first, format_long_duration, format_three_digits
 
 _MUCH_FASTER = 1.5
-_TYPICAL_ERROR = 0.15  # of a step's time, see docs/validation.md
+_TYPICAL_ERROR = 0.15  # of a step's time, see docs/reference/validation.md
 
 
 def find_best(plan: PlanFigures) -> PlanRow | None:

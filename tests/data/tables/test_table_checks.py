@@ -202,5 +202,5 @@ def test_random_test_rows_of_a_table_with_times_get_a_notice(tmp_path):
     path = tmp_path / "series.csv"
     assert "their 'when' lies between those of the training rows" in load(frame, path)[1]
     frame[160:].to_csv(tmp_path / "latest.csv", index=False)
-    assert "too good" not in load(frame[:160], path, test_data=str(tmp_path / "latest.csv"))[1]
+    assert "too good" not in load(frame[:160], path, test=str(tmp_path / "latest.csv"))[1]
     assert "too good" not in load(frame.drop(columns="when"), path)[1]

@@ -1,4 +1,4 @@
-"""docs/runs.md: the commands write HTML reports, and the documented limits match the code."""
+"""docs/resuming.md: the commands run, and write HTML reports, and the documented limits match the code."""
 
 from markdown_pages import read
 from running import Ran
@@ -9,7 +9,7 @@ from anabranch.api.report.output import REPORTS_ENV_VAR
 from anabranch.objectives.evaluation.classification import MAX_CLASSES, MAX_MISTAKES
 from anabranch.training.report_assets import GIBBS_STEPS, MAX_LAYERS, MAX_MAPS, MAX_PIXELS, SHOWN_EXAMPLES
 
-PAGE = "docs/runs.md"
+PAGE = "docs/resuming.md"
 
 
 def test_documented_commands_write_html_reports_unless_disabled(ran: Ran) -> None:
