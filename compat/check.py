@@ -46,6 +46,7 @@ SLOW_IMPORTS = ("torch._dynamo", "numba")  # which dozens of checks would each i
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 HELP_ENTRY = re.compile(r"^  --(\[no-\])?([a-z][a-z0-9-]*)(?: (\S+))?(?=  |$)(.*(?:\n {8}.*)*)", re.MULTILINE)
 WITH_TOPICS = ("train", "simulate", "compare")  # their plain --help lists only some of the options
+WITHOUT_TYRO = ("host", "check")
 ARGUMENTS = {"predict": ["x", "y"]} | {name: ["x"] for name in ("reproduce", "report", "evaluate", "sample", "export")}
 ARGUMENTS |= {"invite": ["x", "--keys", "y"], "revoke": ["x", "--keys", "y"], "status": ["x"], "join": ["x"]}
 ARGUMENTS["split"] = ["--model", "mlp:4-2"]  # what each command requires
@@ -136,6 +137,8 @@ def documented() -> Iterator[str]:
 def options(name: str) -> dict[str, Any]:
     """Return the options and aliases in a command's help, with the defaults and choices that its parser confirms."""
     usual, entries = parsed(name), HELP_ENTRY.findall(help_page(name))
+    if usual is None:
+        raise SystemExit(f"The options of anabranch {name} cannot be read. Add it to ARGUMENTS or WITHOUT_TYRO.")
     if not entries:
         raise SystemExit(f"The help of anabranch {name} lists no options that HELP_ENTRY recognizes.")
     found: dict[str, Any] = {flag: {"default": None, "choices": {}} for flag in ("-h", "--help")}
@@ -148,6 +151,8 @@ def options(name: str) -> dict[str, Any]:
             default = next((x for x in (*stated, "None", *choices) if parsed(name, option, x) == usual), None)
         else:
             default = str(parsed(name, option) == usual)
+            if negatable and default == "False" and parsed(name, f"--no-{word}") != usual:  # It is unset by default.
+                default = None
         found.setdefault(option, {"default": default, "choices": dict.fromkeys(choices, True)})
         for other in [f"--no-{word}"] * bool(negatable) + re.findall(r"Alias: (--[a-z-]+)", text):
             found.setdefault(other, {"default": default, "choices": {}})
@@ -195,11 +200,16 @@ def parsed(name: str, *words: str) -> Any:
     """Return the options that a command reads from these words, or None if it refuses them. It does not run."""
     import tyro
 
-    def stop(*args: Any, parse: Any = tyro.cli, **kwargs: Any) -> None:
+    owner, parser = tyro, "cli"
+    if name in WITHOUT_TYRO:
+        owner, parser = importlib.import_module(f"anabranch.cli.{name}"), "parse_plain_options"
+    parse = getattr(owner, parser)
+
+    def stop(*args: Any, **kwargs: Any) -> None:
         raise Parsed(parse(*args, **kwargs))
 
     try:
-        with mock.patch.object(tyro, "cli", stop), contextlib.redirect_stderr(io.StringIO()):
+        with mock.patch.object(owner, parser, stop), contextlib.redirect_stderr(io.StringIO()):
             command(name, *ARGUMENTS.get(name, ()), *words)
     except Parsed as result:
         return result.args[0]

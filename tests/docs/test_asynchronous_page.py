@@ -1,11 +1,12 @@
 """docs/asynchronous.md: strategy names and example output match the code."""
 
 import json
+from pathlib import Path
 
 import pytest
 from markdown_pages import read
 from programs import has_no_mpi
-from running import Ran
+from running import Ran, run_page
 
 from anabranch.strategies import CATALOGUE
 from anabranch.strategies.registry.catalogue import SELF_CONTAINED
@@ -13,9 +14,10 @@ from anabranch.strategies.registry.catalogue import SELF_CONTAINED
 PAGE = "docs/asynchronous.md"
 
 
-def test_documented_commands_write_run_summaries(ran: Ran) -> None:
-    assert len(ran.command_results("anabranch")) >= 4
-    summaries = list(ran.folder.glob("runs/*/summary.json"))
+def test_documented_commands_write_run_summaries(ran: Ran, tmp_path: Path) -> None:
+    pages = (ran, run_page("docs/reference/communication.md", tmp_path / "stage"))
+    assert sum(len(page.command_results("anabranch")) for page in pages) >= 4
+    summaries = [path for page in pages for path in page.folder.glob("runs/*/summary.json")]
     assert len(summaries) >= (4 if has_no_mpi() else 5)
     assert all(json.loads(path.read_text()) for path in summaries)
 

@@ -155,6 +155,7 @@ def test_trl_job_takes_late_returning_and_larger_sites_and_resumes_after_all_wer
         run.await_text("This site resumes from out/checkpoint-")
     friend.await_text("split each batch")
     host.await_text("split each batch")
+    assert "order of their own" not in host.output
     (tmp_path / "slow").unlink()
     friend.finish()
     assert host.read_token() == token

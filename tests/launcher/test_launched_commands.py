@@ -58,6 +58,8 @@ def fail(tmp_path, monkeypatch, capsys):
         ("host --invite 2 sh train.sh", "Write: anabranch host --invite 2 -- sh train.sh"),
         ("host -- train.py --lr 1", "Write: anabranch host -- python train.py --lr 1"),
         ("host -- no-such-tool", "There is no program no-such-tool"),
+        ("host -- train digits", "Write: anabranch host -- anabranch train digits"),
+        ("host --resume -- sh train.sh --try-sites=2", "--try-sites comes after the two dashes"),
         ("host -- CUDA_VISIBLE_DEVICES=1 sh", "Set environment variables before"),
         ("host --try-site 2 -- sh", "Did you mean --try-sites?"),
         ("host --try-sites 0 -- sh", "--try-sites must be from 1"),
@@ -68,6 +70,8 @@ def fail(tmp_path, monkeypatch, capsys):
         ("host --resume -- sh", "no unfinished job"),
         ("join missing.token -- sh", "Cannot read the token in missing.token"),
         ("join anabranch2.cut -- sh", "damaged or incomplete token"),
+        ("join --yes --new missing.token", "Cannot read the token in missing.token"),
+        ("join west.token sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
     ],
 )
 def test_mistake_is_named_with_its_remedy(arguments, message, fail):
@@ -102,6 +106,12 @@ def test_taken_port_is_named_before_the_command_starts(fail, tmp_path):
 @pytest.mark.processes
 def test_wrong_strategy_is_named_before_the_command_starts(fail):
     assert "Did you mean diloco?" in fail("host", "--strategy", "dilocco --every 4", "--", "sh").replace("'", "")
+
+
+@pytest.mark.processes
+def test_host_says_how_many_tokens_its_start_still_needs(start):
+    host = start("host", *UNCHECKED, "--start-sites", "4", "--invite", "1", "--", *WAITING)
+    host.await_text("The job waits for 4 sites, which needs 2 more tokens.")
 
 
 def test_default_port_yields_to_the_next_if_it_is_taken(tmp_path, monkeypatch):

@@ -1,11 +1,13 @@
 """`anabranch join`: train as a further site of a job, with a command of the user or with `train`."""
 
+import shutil
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, takewhile
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from anabranch.cli.command_split import has_command, split_command
+from anabranch.cli.command_split import check_dashes, has_command, split_command
 from anabranch.errors import UsageError
 from anabranch.launcher.join import JoinOptions, join_job, join_offered_job, keep_token, read_hosted_token
 from anabranch.utils.command_options import parse_plain_options
@@ -27,10 +29,14 @@ With only a token from `anabranch host`, it fetches that job's command and files
 `anabranch train` on data, unless it gets --yes. With a command after two dashes, it runs that as the site. For the
 options of these forms, run `anabranch join --help --`.
 """
+_SWITCHES = ("--yes", "--new", "--allow-other-steps")
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch join` with the command-line `arguments`, and return the exit code."""
+    switches = list(takewhile(lambda word: word in _SWITCHES, arguments))
+    if (rest := arguments[len(switches) :]) and not rest[0].startswith("-"):
+        arguments = [rest[0], *switches, *rest[1:]]
     has_token = bool(arguments) and not arguments[0].startswith("-")
     others = arguments[1:] if has_token else arguments
     if not has_token and "--help" not in split_command(others)[0]:
@@ -39,6 +45,8 @@ def main(arguments: Sequence[str]) -> int:
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
         return join_job(arguments[0], options, command)
+    if len(others) > 1 and _is_program(others[0]):
+        check_dashes(others, "anabranch join TOKEN")
     token = None if "--help" in others else read_hosted_token(arguments[0])
     of_launcher, of_train = _split_options(others)
     if token is None or (of_train and _names_data(of_train)):
@@ -48,12 +56,17 @@ def main(arguments: Sequence[str]) -> int:
     return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
 
 
+def _is_program(word: str) -> bool:
+    """Return whether `word` names a program on the search path, and no data in this folder."""
+    return shutil.which(word) is not None and not Path(word).exists()
+
+
 def _split_options(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return those of the `arguments` that the launcher reads, and those of `anabranch train`."""
     of_launcher = list[str]()
     others = list[str]()
     for before, word in pairwise(["", *arguments]):
-        is_read = before == "--join" or word.partition("=")[0] in ("--join", "--yes", "--new", "--allow-other-steps")
+        is_read = before == "--join" or word.partition("=")[0] in ("--join", *_SWITCHES)
         (of_launcher if is_read else others).append(word)
     return of_launcher, others
 

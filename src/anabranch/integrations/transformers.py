@@ -70,6 +70,7 @@ class SpreadCallback(TrainerCallback):
         raise make_wrong_callback_error("lightning")
 
     on_exception = setup
+    state_key = "SpreadCallback"  # Lightning reads it before it calls a hook.
 
     def on_init_end(self, *_: Any, **objects: Any) -> None:
         """Reject a sharded model before the trainer fails to wrap it in DDP."""

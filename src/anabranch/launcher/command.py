@@ -75,6 +75,8 @@ def check_command(words: Sequence[str], usage: str) -> None:
         return
     if words[0].endswith(".py"):
         remedy = f"Write: {usage} -- python {format_command(words)}"
+    elif words[0] == "train":
+        remedy = f"Write: {usage} -- anabranch {format_command(words)}"
     elif " " in words[0]:
         remedy = "Remove the quotes around the command."
     elif "=" in words[0]:

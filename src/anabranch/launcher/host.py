@@ -38,6 +38,7 @@ from anabranch.utils.output import print_line
 from anabranch.utils.platforms import IS_WINDOWS
 
 _MAX_SITES = 256
+_DISTINCT_FLAGS = ("--try-sites", "--invite", "--send", "--send-nothing", "--no-check", "--allow-other-steps")
 _LEAVING_SECONDS = 10.0  # without traffic, after which the sites of a finished job need no coordinator
 
 
@@ -76,6 +77,7 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
     """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
     _check_options(options)
     check_command(command, "anabranch host")
+    _report_misplaced_options(command)
     if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
         check_strategy(str(options.strategy))
     folder, record = _choose_job(options, list(command))
@@ -149,6 +151,12 @@ def _check_options(options: HostOptions) -> None:
     check_sent(options.send or ())
     if options.try_sites and (options.start_sites or 0) > options.try_sites:
         raise UsageError(f"--start-sites waits for more than the {options.try_sites} sites of --try-sites. Lower it.")
+
+
+def _report_misplaced_options(command: Sequence[str]) -> None:
+    for flag in (word.partition("=")[0] for word in command):
+        if flag in _DISTINCT_FLAGS:
+            say(f"{flag} comes after the two dashes, so it goes to the command. If it is for `host`, move it forward.")
 
 
 def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobRecord]:
@@ -285,6 +293,11 @@ class _Host:
                 print_line(f"  anabranch join {token.reveal()}")
             else:
                 say(f"The token of {name} was revoked. `anabranch invite NAME` prints another.")
+        if (missing := (options.start_sites or 1) - 1 - count) > 0:
+            say(
+                f"The job waits for {options.start_sites} sites, which needs {format_count(missing, 'more token')}. "
+                "`anabranch invite NAME` prints one."
+            )
         names, _, port = invited.removeprefix("https://").rpartition(":")
         hosts = names.split(",")
         if count and all(map(is_loopback, hosts)):

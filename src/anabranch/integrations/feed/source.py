@@ -85,6 +85,11 @@ class ExampleSource:
         if accelerate.divides_batches(loader):
             self.microbatch //= processes
 
+    @property
+    def is_reshuffled(self) -> bool:
+        """Whether a sampler shuffles without an integer seed, so that a job cannot repeat its own order."""
+        return any(list_seed_names(sampler) == ["generator"] for sampler in self._samplers)
+
     def _find_seed(self) -> int:
         seeds = [value for _, _, value in self._seeds if isinstance(value, int)]
         seeds += [value.initial_seed() for _, _, value in self._seeds if isinstance(value, torch.Generator)]

@@ -203,7 +203,7 @@ def _describe_unsupported(strategy: Strategy) -> str:
     if capabilities.sends_activations:
         return f"{name} with the option 'push'. Remove that option"
     if not capabilities.self_contained:
-        return f"{name}. Choose one of {', '.join(catalogue.SELF_CONTAINED)}"
+        return f"{name}. Choose one of auto, {', '.join(catalogue.SELF_CONTAINED)}"
     if getattr(strategy, "overlap", False):
         return (
             f"{name} with the option 'overlap'. Remove that option, because spread() cannot use 'overlap' other than "

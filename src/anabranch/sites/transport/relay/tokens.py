@@ -64,7 +64,7 @@ class Token:
         if prefix and prefix[0] not in (TOKEN_PREFIX, _ADDRESSED_PREFIX, _HOSTED_PREFIX):
             raise UsageError(f"{source} holds a token of a newer release. Use the coordinator's release of Anabranch.")
         problem = "holds a damaged or incomplete token" if prefix else "holds no token"
-        raise UsageError(f"{source} {problem}. It needs the one line that `anabranch invite` prints.")
+        raise UsageError(f"{source} {problem}. Copy all of what `host` or `invite` has printed, without a line break.")
 
     def with_address(self, address: str) -> "Token":
         """Return this token with only that `address`, as HOST:PORT or https://HOST:PORT."""
@@ -233,7 +233,8 @@ def _read_token_file(path: Path) -> str:
             data = file.read(_MAX_FILE_BYTES)
     except OSError as error:
         raise UsageError(
-            f"Cannot read the token in {path}: {error.strerror}. Pass the file that `anabranch invite` has written."
+            f"Cannot read the token in {path}: {error.strerror}. Use the token that `anabranch host` or `anabranch "
+            "invite` has printed."
         ) from None
     is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))  # as PowerShell redirects output
     return data.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
