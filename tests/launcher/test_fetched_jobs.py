@@ -284,7 +284,7 @@ def test_transfer_survives_a_broken_connection(host, join, monkeypatch):
 
     def count(_size):
         if next(counts) == 10:
-            for guest in host.server._guests:
+            for guest in list(host.server._guests):  # The server removes each that is shut down.
                 guest.request.transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
 
     monkeypatch.setattr(download, "ByteProgress", lambda *_: SimpleNamespace(count=count, close=int))
