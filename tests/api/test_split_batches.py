@@ -14,6 +14,8 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
+from anabranch.api.report.records import read_run
+from anabranch.api.report.run import build_tiles
 from anabranch.cli.status import format_status
 from anabranch.errors import UsageError
 from anabranch.experiments.report.render import write_multi_run_report
@@ -375,6 +377,9 @@ def test_progress_status_summary_and_report_give_the_gain(relay, tmp_path, monke
         r"The sites were 1\.[23]\d times as fast as a alone, and saved \d+ s", describe_sites(tmp_path / "a")
     )
     assert "times as fast as a alone" in " ".join(format_status(relay.server._make_status()))
+    tiles = {name: build_tiles(read_run(tmp_path / name)) for name in ("a", "alone")}
+    assert re.search(r"Speed-up.*1\.[23]\dx.*over a alone", str(tiles["a"]))
+    assert "Speed-up" not in str(tiles["alone"])
     write_multi_run_report([tmp_path / "a", tmp_path / "alone"], tmp_path / "report.html")
     assert re.search(
         r"With 2 sites, a ended [\d.]+ times as fast as alone on one site", (tmp_path / "report.html").read_text()

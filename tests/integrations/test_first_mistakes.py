@@ -116,7 +116,7 @@ def test_split_batches_at_one_site_is_the_only_difference_named(first_splits):
 
 
 @pytest.mark.slow
-def test_site_with_fewer_epochs_is_not_told_to_prepare_its_prepared_loader(recwarn):
+def test_site_with_fewer_epochs_gets_no_advice_to_prepare_its_prepared_loader(recwarn):
     coordinator = Coordinator()
     options = {"join": coordinator.address, "start_sites": 2, "split_batches": True}
     for site in [start(train, epochs, site=f"site{epochs}", **options) for epochs in (1, 3)]:

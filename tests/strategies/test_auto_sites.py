@@ -139,7 +139,9 @@ def test_loop_without_a_strategy_gets_auto_and_resumes_with_its_choice(coordinat
 
     options = {"every": 2, "min_replicas": None}
     whole = train(coordinator, 0, DEFAULT_STRATEGY, before_step=save, **options)
-    assert "chosen --strategy streaming-diloco --carry --every 2" in " ".join(capsys.readouterr().err.split())
+    said = " ".join(capsys.readouterr().err.split())
+    assert "chosen local steps, which the sites merge every 2 steps. The settings" in said
+    assert "--strategy streaming-diloco --carry --every 2" in said
     resumed = train(coordinator, 0, DEFAULT_STRATEGY, state=states[13], **options)
     assert torch.equal(resumed.weights, whole.weights)
 

@@ -16,6 +16,7 @@ from anabranch.api.report.sections import (
     build_time_section,
     get_length_unit,
 )
+from anabranch.sites import read_gain
 from anabranch.training.run_directory import RunDirectory, describe_sites
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import (
@@ -289,7 +290,7 @@ BACKEND_LABELS = {
 
 
 def build_tiles(run: Run) -> tuple[Tile, ...]:
-    """Build the summary tiles: error, training time, throughput, workers and epochs."""
+    """Build the summary tiles: error, training time, the gain from other sites, throughput, workers and epochs."""
     summary, options = run.summary, run.config["parallel"]
     workers = Tile("Workers", str(summary["workers"] if summary else options["workers"]), run.strategy)
     if options.get("site"):
@@ -307,7 +308,20 @@ def build_tiles(run: Run) -> tuple[Tile, ...]:
     unit = get_length_unit(summary["tasks"])
     counts = [task[unit] for task in summary["tasks"]]
     parts = f"{' + '.join(map(str, counts))} in {len(counts)} tasks" if counts[1:] else ""
-    return (*error, time, rate, *mfu, workers, Tile(unit.capitalize(), f"{sum(counts):,}", parts))
+    return (
+        *error,
+        time,
+        *_build_gain_tiles(run),
+        rate,
+        *mfu,
+        workers,
+        Tile(unit.capitalize(), f"{sum(counts):,}", parts),
+    )
+
+
+def _build_gain_tiles(run: Run) -> list[Tile]:
+    gain = read_gain(run.membership)
+    return [Tile("Speed-up", f"{gain.speed_up:.2f}x", f"estimated, over {gain.fastest} alone")] if gain.seconds else []
 
 
 def _error_tile(run: Run, summary: Json) -> Tile:

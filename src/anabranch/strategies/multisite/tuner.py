@@ -409,11 +409,11 @@ class Tuner(Chooser):
             is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
             is_measured &= conditions.bytes_per_second < _MEASURABLE_RATE
             link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
-            choice = f"{self.choice.summary}." if is_hosted() else f"--strategy {self.choice.flags}"
+            flags = "" if is_hosted() else f" The settings are: --strategy {self.choice.flags}"
             chooser = "the job" if is_hosted() else "auto"
             announce(
                 f"For {format_count(conditions.sites, 'site')} with steps of {conditions.step_seconds:.2g} s{link}, "
-                f"{chooser} {verb} {choice}"
+                f"{chooser} {verb} {self.choice.summarize(is_split=conditions.is_split)}.{flags}"
             )
         if commit.splits:  # `GainMeter` then measures the gain over one site.
             now = self._sites.membership.settings.system.now()

@@ -130,15 +130,14 @@ class Choice(NamedTuple):
         words = [f"--{name.replace('_', '-')} {value}".removesuffix(".0") for name, value in self._asdict().items()]
         return " ".join(["streaming-diloco", "--carry", *words])
 
-    @property
-    def summary(self) -> str:
-        """The kind of steps and its meaning for the result, without the names of options."""
-        if not self.is_exact:
-            period = "after each" if self.every == 1 else f"every {self.every:,} steps"
-            return f"local steps, which the sites merge {period}. The result is close to that of one machine"
-        if self.compress == "none":
-            return "exact steps, which give the result of one machine"
-        return "exact steps with compressed gradients. The result is close to that of one machine"
+    def summarize(self, *, is_split: bool) -> str:
+        """Return the kind of steps without the names of options, and for split batches its meaning for the result."""
+        if self.is_exact and self.compress == "none":
+            return "exact steps, which give the result of one machine" if is_split else "exact steps"
+        period = "after each" if self.every == 1 else f"every {self.every:,} steps"
+        local = f"local steps, which the sites merge {period}"
+        kind = "exact steps with compressed gradients" if self.is_exact else local
+        return f"{kind}. The result is close to that of one machine" if is_split else kind
 
 
 class Conditions(NamedTuple):
