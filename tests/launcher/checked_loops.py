@@ -27,6 +27,9 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 critic_optimizer = torch.optim.SGD(critic.parameters(), lr=1.0)
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=12)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20, enabled=recipe == "scaler")
+if recipe.isdecimal():  # the number of batches
+    rows = torch.arange(16 * int(recipe)) % len(inputs)
+    inputs, labels = inputs[rows], labels[rows]
 loader = DataLoader(TensorDataset(inputs, labels), 16, shuffle=True, num_workers=int(recipe == "workers"))
 if recipe == "gan":
     replica = anabranch.spread(nn.ModuleList([model, critic]), [optimizer, critic_optimizer])

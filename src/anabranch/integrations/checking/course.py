@@ -173,9 +173,11 @@ class Course:
             if number >= _TIMED_ROUNDS.start and self._processes.any(time.monotonic() - began > _TIMING_SECONDS):
                 return
             self._tell(f"timing the steps, round {number + 1}")
-            for machines, seconds in self._seconds.items():
-                outcome = yield from self._take_step(self._divide_equally(machines), 0, is_compared=False)
-                seconds.append(outcome.seconds)
+            outcomes = {}
+            for machines in self._seconds:
+                outcomes[machines] = yield from self._take_step(self._divide_equally(machines), 0, is_compared=False)
+            for machines, outcome in outcomes.items():  # The loop may end within a round, which then does not count.
+                self._seconds[machines].append(outcome.seconds)
             self._start += outcome.batches
 
     def _make_share(self, machines: int) -> TimedShare:
