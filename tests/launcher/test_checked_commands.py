@@ -51,6 +51,7 @@ def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
     assert report.verdict == "same", report
     assert report.difference < (0.1 if recipe in ("bfloat16", "scaler") else 1e-5)
     assert report.has_dropout == (recipe == "dropout" or " " in recipe)
+    assert report.is_reshuffled == (" " not in recipe)  # The trainers keep their orders.
     assert report.has_batch_norm == (recipe == "batch-norm")
     assert [each.machines for each in report.shares] == [1, 2, 4]
     assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
@@ -85,6 +86,7 @@ def test_faulty_recipe_is_found_with_its_cause_and_remedy(recipe, advice, check)
 def test_randomness_of_a_diffusion_loss_raises_no_alarm_and_is_named(start):
     output = start("check", "--", *LOOP, "diffusion").finish()
     assert output.startswith("No difference was found, but the recipe's own randomness could hide one.")
+    assert "A job shuffles this loader in another order" in " ".join(output.split())
 
 
 def test_loop_is_ended_at_a_checkpoint_of_its_own_once_the_verdict_is_known(check):

@@ -129,7 +129,9 @@ def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[s
 
 def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]]) -> str:
     sentences = ["The times leave out the start and any evaluation."]
-    if inexact := [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]:
+    if report.verdict == "different":
+        sentences.append("They are for split batches, which change this result.")
+    elif inexact := [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]:
         sentences.append(f"With {' or '.join(inexact)} steps, the result is close, but not the same.")
     if idle := [row for row in rows if row["sites"] < row["machines"]]:
         sentences.append(f"A batch has parts for only {idle[0]['sites']} machines.")

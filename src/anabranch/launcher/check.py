@@ -93,6 +93,8 @@ def _describe_silenced(report: CheckReport) -> str:
     sentences = []
     if report.has_dropout:
         sentences.append("Dropout was off. In a job, it changes the result as another seed would.")
+    if report.is_reshuffled:
+        sentences.append("A job shuffles this loader in another order, which changes the result as another seed would.")
     if report.has_batch_norm:
         sentences.append(
             "Batch norm's statistics were fixed. In a job, each site takes them from its own part, so the result is "

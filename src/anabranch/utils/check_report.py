@@ -66,6 +66,7 @@ class CheckReport:
         job: The facts about the job.
         shares: The times of the steps, beginning with the whole batch. There are none unless they were asked for.
         outputs: The absolute paths of the folders to which the command's trainer would write.
+        is_reshuffled: Whether a job would draw the examples in another order than the program alone.
     """
 
     verdict: Verdict
@@ -80,6 +81,7 @@ class CheckReport:
     job: CheckedJob = field(default_factory=CheckedJob)
     shares: tuple[TimedShare, ...] = ()
     outputs: tuple[str, ...] = ()
+    is_reshuffled: bool = False
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""

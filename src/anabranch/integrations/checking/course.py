@@ -72,6 +72,7 @@ class Course:
         sampler: The source of the samples in each `Outcome`.
         job: The facts about the job, which the loop may still complete.
         is_cut: Whether any compared part was less than a whole microbatch.
+        is_reshuffled: Whether a job would draw the examples in another order than the program alone.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class Course:
         self.sampler = GradientSampler(module)
         self.job = job
         self.is_cut = False
+        self.is_reshuffled = False
         self._wholes = list[Tensor]()
         self._parts = list[Tensor]()
         self._repeats = list[Tensor]()
@@ -217,6 +219,7 @@ class Course:
             any(map(is_batch_norm, self._module.modules())),
             self.job,
             tuple(shares),
+            is_reshuffled=self.is_reshuffled,
         )
 
     def _tell(self, text: str) -> None:

@@ -68,6 +68,7 @@ class CheckedFeed(SplitFeed):
 
     def _create_loader(self, *arguments: Any) -> PartLoader:
         loader = _CheckedLoader(self._draw, *arguments)
+        self.course.is_reshuffled |= loader.order.source.is_reshuffled
         if self._requests is None:
             self._requests = self.course.run()
             self._request = next(self._requests)

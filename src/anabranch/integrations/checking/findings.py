@@ -4,7 +4,10 @@ from collections.abc import Sequence
 
 from anabranch.objectives.comparison import Comparison
 
-_ADD = "let each site add a whole batch of its own, with host --no-split-batches. That trains on larger batches."
+_ADD = (
+    "let each site add a whole batch of its own, with host --no-split-batches. Each step then sees more examples, so "
+    "the job ends sooner only if you shorten it."
+)
 _COMPARES = (
     "The loss probably compares the examples of a batch, as in-batch negatives do, or is divided by a count of its "
     "own, such as that of its positives."
@@ -21,7 +24,10 @@ def explain_loop(comparison: Comparison, warnings: Sequence[str]) -> tuple[str, 
             "It mainly has another length, as if the loss were a sum, or were divided by a fixed number.",
             'If so, pass loss_reduction="sum" to spread. Otherwise divide the loss by the size of the batch at hand.',
         )
-    return _COMPARES, f"Pass such a count to replica.average_gradients(tokens=n) before the step. Otherwise {_ADD}"
+    return _COMPARES, (
+        "If it is divided by a count, pass that to replica.average_gradients(tokens=n) before the step. If it compares "
+        f"examples, {_ADD}"
+    )
 
 
 def explain_trainer(comparison: Comparison, *, is_cut: bool) -> tuple[str, str]:
