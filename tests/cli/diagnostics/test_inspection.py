@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from time_limits import scale_timeout
 
@@ -62,7 +63,8 @@ def test_sigint_kills_running_child_command(tmp_path: Path) -> None:
     program = "from anabranch.cli.diagnostics.inspection import run_with_timeout; "
     program += f"run_with_timeout(['sh', '-c', {WRITE_PID_AND_SLEEP!r}], 50.0)"
     doctor = subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stderr=subprocess.PIPE)
-    while not (tmp_path / "pid").exists():
+    # On a busy machine, the child can write its file before the doctor has returned from starting it.
+    while not ((tmp_path / "pid").exists() and psutil.Process(doctor.pid).status() == psutil.STATUS_SLEEPING):
         assert doctor.poll() is None
         time.sleep(0.01)
     doctor.send_signal(signal.SIGINT)
