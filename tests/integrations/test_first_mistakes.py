@@ -26,7 +26,7 @@ def spread(*arguments, **options):
         (Path("tokens/east"), "token_file="),
         (TOKEN, "token_file="),
         ({"token_file": "east.token"}, r"\*\*site"),
-        (3, "got int"),
+        (3, "type int, which is not a strategy"),
     ],
     ids=["name of a file", "path", "token", "dict", "number"],
 )

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING
 
 from anabranch.cli.command_split import check_dashes, has_command, split_command
 from anabranch.errors import UsageError
-from anabranch.launcher.join import JoinOptions, join_job, join_offered_job, keep_token, read_hosted_token
+from anabranch.launcher.join import (
+    JoinOptions,
+    join_job,
+    join_offered_job,
+    keep_token,
+    read_addressed_token,
+    read_hosted_token,
+)
 from anabranch.utils.command_options import parse_plain_options
 
 if TYPE_CHECKING:
@@ -49,6 +56,8 @@ def main(arguments: Sequence[str]) -> int:
         check_dashes(others, "anabranch join TOKEN")
     token = None if "--help" in others else read_hosted_token(arguments[0])
     of_launcher, of_train = _split_options(others)
+    if token is None and "--help" not in others and any(word in _SWITCHES for word in others):
+        read_addressed_token(arguments[0])  # `train` would blame the switch for a damaged token.
     if token is None or (of_train and _names_data(of_train)):
         return _train(others, [*arguments[:1]])
     options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)

@@ -184,8 +184,8 @@ def check_strategy_form(argument: object) -> None:
             "spread(model, optimizer, **site) or SpreadCallback(**site)."
         )
     raise UsageError(
-        f"The strategy must be a name or a strategy object, got {type(strategy).__name__}. Pass a name such as "
-        "'diloco', or an object with a run(task, comm) method."
+        f"Got an object of type {type(strategy).__name__}, which is not a strategy. Pass a name such as 'diloco', or "
+        "an object with a run(task, comm) method."
     )
 
 
