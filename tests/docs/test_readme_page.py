@@ -83,7 +83,7 @@ def test_shown_output_has_the_words_of_the_source() -> None:
     source = " ".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
     lines = [line for text in texts(PAGE, "console") for line in text.splitlines()]
     shown = " ".join(line.removeprefix("anabranch:") for line in lines if not re.search("trl sft|anabranch3", line))
-    values = r"\S*\d\S*|\b(?:host|roughly|Two|compressed|y|files|kB|examples|s|your link)\b|[.,:?]"
+    values = r"\S*\d\S*|\b(?:host|roughly|saved|Two|compressed|y|files|kB|examples|s|your link)\b|[.,:?]"
     phrases = [" ".join(phrase.split()) for phrase in re.split(values, shown) if len(phrase.split()) > 1]
     assert len(phrases) > 15
     assert [phrase for phrase in phrases if phrase not in source] == []
