@@ -88,6 +88,17 @@ def private_generators(seed: int, device: torch.device = _CPU) -> AbstractContex
     return exclusive(_PrivateGenerators(seed, device))
 
 
+def have_generators_advanced(seed: int) -> bool:
+    """Return whether anything has drawn from the global RNGs within `private_generators(seed)`. It draws itself."""
+    drawn = _draw_from_each()
+    with private_generators(seed):
+        return _draw_from_each() != drawn
+
+
+def _draw_from_each() -> tuple[float, ...]:
+    return random.random(), np.random.random(), torch.rand((), dtype=torch.float64, device=_CPU).item()
+
+
 class _PrivateGenerators:
     """A context manager that seeds the global RNGs on entry and restores their previous state on exit.
 

@@ -4,6 +4,7 @@ import random
 import time
 from itertools import accumulate, pairwise
 
+import numpy as np
 import pytest
 import site_clock
 import torch
@@ -136,6 +137,30 @@ def test_data_are_compared_in_a_worker_and_despite_their_augmentation():
     in_worker = hash_data(ROWS, 1)
     assert not read_here
     assert in_worker == hash_data(ROWS, 0) != hash_data(ROWS[::-1], 0)
+
+
+@pytest.mark.parametrize(
+    ("arrange", "is_reshuffled"),
+    [
+        (lambda: random.sample(ROWS, 30), True),
+        (lambda: np.random.permutation(30).tolist(), True),
+        (lambda: torch.randperm(30).tolist(), True),
+        (lambda: random.Random(1).sample(ROWS, 30), False),
+        (lambda: ROWS[::-1], False),
+    ],
+)
+def test_own_sampler_is_reshuffled_if_it_draws_from_a_global_generator(arrange, is_reshuffled):
+    class Sampler:
+        def __iter__(self):
+            return iter(arrange())
+
+        def __len__(self):
+            return 30
+
+    source = ExampleSource(DataLoader(ROWS, 4, sampler=Sampler()))
+    order = JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1))
+    order.seek(0, 0)
+    assert order.is_reshuffled == is_reshuffled
 
 
 def test_groups_stay_whole():

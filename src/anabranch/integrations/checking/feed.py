@@ -68,7 +68,6 @@ class CheckedFeed(SplitFeed):
 
     def _create_loader(self, *arguments: Any) -> PartLoader:
         loader = _CheckedLoader(self._draw, *arguments)
-        self.course.is_reshuffled |= loader.order.source.is_reshuffled
         if self._requests is None:
             self._requests = self.course.run()
             self._request = next(self._requests)
@@ -101,6 +100,7 @@ class CheckedFeed(SplitFeed):
         """Return the number of the batch that `loader` is about to yield, and whether it is compared."""
         if threading.current_thread() is not self._thread:
             self.course.give_up("The loop reads its batches in another thread.", "Check it without that prefetching.")
+        self.course.is_reshuffled |= loader.order.is_reshuffled
         if self._steps:
             self._follow_course()
         self._batches_left -= 1

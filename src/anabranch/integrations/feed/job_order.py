@@ -15,7 +15,7 @@ from anabranch.errors import UsageError
 from anabranch.integrations.feed.cutting import WholeBatch
 from anabranch.integrations.feed.recipe import Recipe
 from anabranch.integrations.feed.source import ExampleSource
-from anabranch.seeding import derive_seed, private_generators
+from anabranch.seeding import derive_seed, have_generators_advanced, private_generators
 
 _HASHED_EXAMPLES = 16
 
@@ -27,6 +27,7 @@ class JobOrder:
         length: The batches in a pass. For a stream, it is 0 until the end has been seen.
         turn: The number of the present pass.
         index: That of the present batch in it.
+        is_reshuffled: Whether the order differs from that of the loader alone, as far as the drawn batches show.
     """
 
     def __init__(self, source: ExampleSource, recipe: Recipe, limit: int | None = None) -> None:
@@ -34,6 +35,7 @@ class JobOrder:
         self.recipe = recipe
         self.turn = -1
         self.index = 0
+        self.is_reshuffled = source.needs_generator
         if source.has_own_batches:
             self._size = max(1, round(recipe.batch / source.microbatch))
             self._multiple = 1
@@ -72,11 +74,14 @@ class JobOrder:
         """Return the present or a later batch of this pass, or None if the pass has ended before that `index`."""
         while self._drawn <= index and self._drawn != (self.length or None):
             # The sites' global generators differ, and a sampler or a stream may draw from them.
-            with private_generators(derive_seed(self.recipe.seed, self.turn, self._drawn)):
+            seed = derive_seed(self.recipe.seed, self.turn, self._drawn)
+            with private_generators(seed):
                 batch = next(self._rest, None)
                 if batch is None and self.length:  # Some samplers only estimate their length.
                     self._rest = self._iter_pass(self.turn)
                     batch = next(self._rest, None)
+                if self.source.has_own_order and not self._drawn:
+                    self.is_reshuffled |= have_generators_advanced(seed)
             if batch is None and (self.length or not self._drawn):
                 raise UsageError("The loader has no batches, or cannot repeat them. Pass a DataLoader with more data.")
             if batch is None:

@@ -86,8 +86,8 @@ class ExampleSource:
             self.microbatch //= processes
 
     @property
-    def is_reshuffled(self) -> bool:
-        """Whether a sampler shuffles without an integer seed, so that a job cannot repeat its own order."""
+    def needs_generator(self) -> bool:
+        """Whether a sampler shuffles with a generator and no integer seed, so that a job gives it another."""
         return any(list_seed_names(sampler) == ["generator"] for sampler in self._samplers)
 
     def _find_seed(self) -> int:

@@ -183,7 +183,7 @@ class SplitFeed(Feed):
         self._first_microbatch = source.microbatch
         unit = "microbatches" if source.is_collated else "examples"
         text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
-        if source.is_reshuffled:
+        if order.is_reshuffled:
             text += " They shuffle in an order of their own, which changes the result as another seed would."
         if recipe.batch != proposal.batch:
             text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
