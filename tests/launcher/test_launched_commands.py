@@ -16,6 +16,7 @@ from site_threads import wait_until
 from anabranch.cli.main import main
 from anabranch.launcher.coordinator import HostCoordinator
 from anabranch.launcher.folder import JobFolder, JobRecord
+from anabranch.launcher.join import read_addressed_token
 from anabranch.sites import Token
 from anabranch.utils.hosted_site import HostedSite
 
@@ -72,10 +73,26 @@ def fail(tmp_path, monkeypatch, capsys):
         ("join anabranch2.cut -- sh", "damaged or incomplete token"),
         ("join --yes --new missing.token", "Cannot read the token in missing.token"),
         ("join west.token sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
+        ("join west.token --out test --yes sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
+        ("host anabranch3.cut", "To enter one, use `anabranch join`."),
+        ("host --address hub:99999 -- sh", "a port from 1 to 65535"),
+        ("check -- sh prepare.sh && sh train.sh", "would get && as an argument"),
     ],
 )
 def test_mistake_is_named_with_its_remedy(arguments, message, fail):
     assert message in fail(*arguments.split())
+
+
+def test_unknown_option_of_the_strategy_is_named_before_the_command_starts(fail, tmp_path):
+    assert "Did you mean --compress?" in fail("host", "--strategy", "allreduce --compres int8", "--", "touch", "ran")
+    assert not (tmp_path / "ran").exists()
+
+
+def test_whole_invitation_serves_as_its_token(tmp_path):
+    token = Token("site2", bytes(32), "s" * 43).with_hosts("127.0.0.1:29400")
+    line = f"  anabranch join {token.reveal()}\n"
+    (tmp_path / "site2.token").write_text(line)
+    assert read_addressed_token(line) == read_addressed_token(str(tmp_path / "site2.token")) == token
 
 
 def test_other_command_of_an_unfinished_job_is_shown_and_refused(fail):

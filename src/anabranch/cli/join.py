@@ -52,8 +52,7 @@ def main(arguments: Sequence[str]) -> int:
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
         return join_job(arguments[0], options, command)
-    if len(others) > 1 and _is_program(others[0]):
-        check_dashes(others, "anabranch join TOKEN")
+    check_dashes(_find_command(others), "anabranch join TOKEN")
     token = None if "--help" in others else read_hosted_token(arguments[0])
     of_launcher, of_train = _split_options(others)
     if token is None and "--help" not in others and any(word in _SWITCHES for word in others):
@@ -63,6 +62,15 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)
     restart = ["--overwrite"] if options.new else []
     return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
+
+
+def _find_command(arguments: Sequence[str]) -> Sequence[str]:
+    """Return the `arguments` from the first program that has arguments and is no option's value, if there is one."""
+    for index, (before, word) in enumerate(pairwise(["", *arguments[:-1]])):
+        is_value = before.startswith("-") and before not in _SWITCHES and "=" not in before
+        if not is_value and _is_program(word):
+            return arguments[index:]
+    return []
 
 
 def _is_program(word: str) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 from anabranch import __version__
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
-from anabranch.utils.check_report import CheckReport, read_progress
+from anabranch.utils.check_report import TOO_FEW_STEPS, CheckReport, read_progress
 from anabranch.utils.hosted_site import HostedSite
 
 _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
@@ -60,7 +60,7 @@ def run_check(
         if report:
             return report
         if code == 0 and hosted.has_receipt("joined") and not hosted.has_receipt("refused"):
-            return CheckReport("unchecked", "The loop has ended after too few steps.", "Check a longer run.")
+            return TOO_FEW_STEPS
         if read_last_lines(log, 1):
             doing = read_progress(hosted)
             say(f"The command has ended{f' while the check was {doing}' if doing else ''}. Its output ends with:")

@@ -40,6 +40,7 @@ _SILENT_SECONDS = 60.0
 _SAVING_SECONDS = 60.0  # for processes that outlive the command's own after a signal
 _LEFT_SECONDS = 5.0
 _LAST_SIGNAL = 3
+_SHELL_OPERATORS = ("&&", "||")  # A lone | or ; may be a program's delimiter.
 # It waits for the end of its input, which also comes if the launcher is killed.
 _REAPER = """\
 import sys
@@ -54,7 +55,8 @@ import sys
 from anabranch.errors import UsageError
 from anabranch.strategies.registry.parser import parse_strategy
 try:
-    ":" in sys.argv[1].partition(" ")[0] or parse_strategy(sys.argv[1])  # Only the command can import a user's class.
+    if ":" not in sys.argv[1].partition(" ")[0]:  # Only the command can import a user's class.
+        parse_strategy(sys.argv[1]).reject_others()
 except UsageError as error:
     print(error)
 """
@@ -71,6 +73,11 @@ def check_command(words: Sequence[str], usage: str) -> None:
         raise UsageError("This command already runs as a site, so it cannot launch another. Remove one launcher.")
     if not words:
         raise UsageError(f"The training command is missing. Write it after two dashes: {usage} -- python train.py")
+    if operator := next((word for word in words if word in _SHELL_OPERATORS), None):
+        raise UsageError(
+            f"No shell runs the command, so its program would get {operator} as an argument. Put the line in a "
+            f"script, and write: {usage} -- sh train.sh"
+        )
     if shutil.which(words[0]):
         return
     if words[0].endswith(".py"):

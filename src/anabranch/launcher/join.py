@@ -23,6 +23,7 @@ from anabranch.sites import (
     parse_relay_address,
     reach_coordinator,
     read_token,
+    strip_invitation,
 )
 from anabranch.utils.command_options import plain_option
 
@@ -118,7 +119,7 @@ def _run_site(
 
 def is_token(argument: str) -> bool:
     """Return whether `argument` is a token itself, and not the name of its file."""
-    return bool(ANY_TOKEN_PREFIX.match(argument.strip())) and not os.path.isfile(argument)  # noqa: PTH113 - it never raises
+    return bool(ANY_TOKEN_PREFIX.match(strip_invitation(argument))) and not os.path.isfile(argument)  # noqa: PTH113 - it never raises
 
 
 def keep_token(argument: str) -> str:

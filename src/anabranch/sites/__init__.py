@@ -108,6 +108,7 @@ if TYPE_CHECKING:
         normalize_relay_address,
         parse_relay_address,
         read_token,
+        strip_invitation,
         using_token,
     )
 
@@ -220,6 +221,7 @@ __all__ = [
     "read_token",
     "resolve_token",
     "shorten",
+    "strip_invitation",
     "using_token",
 ]
 
@@ -264,6 +266,6 @@ export_lazily(
         "sites.transport.relay.files": "FileChanged SharedFiles fetch_files fetch_offer",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "parse_relay_address using_token check_same_coordinator "
-        "Token format_host normalize_relay_address read_token",
+        "Token format_host normalize_relay_address read_token strip_invitation",
     },
 )

@@ -100,6 +100,13 @@ class CheckReport:
         return None
 
 
+TOO_FEW_STEPS = CheckReport(
+    "unchecked",
+    "The loop has ended after too few steps of the job's optimizer.",
+    "Make sure that it calls that optimizer's step(), or check a longer run.",
+)
+
+
 def write_progress(hosted: HostedSite, text: str) -> None:
     """Tell the launcher what the check is doing."""
     write_json(Path(hosted.receipts, _PROGRESS), text)

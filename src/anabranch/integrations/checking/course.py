@@ -19,7 +19,7 @@ from anabranch.integrations.checking.patches import has_dropout
 from anabranch.objectives.comparison import Comparison, GradientSampler, combine_parts, measure_distance
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, count_work, divide_batch, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.utils.check_report import CheckedJob, CheckReport, TimedShare, Verdict, write_progress
+from anabranch.utils.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, TimedShare, Verdict, write_progress
 from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.torch_compat import is_batch_norm
@@ -196,7 +196,7 @@ class Course:
 
     def _make_report(self) -> CheckReport:
         if not self.has_verdict:
-            return CheckReport("unchecked", "The loop has ended after too few steps.", "Check a longer run.")
+            return TOO_FEW_STEPS
         noise = self._measure_noise()
         comparison = Comparison(None, *measure_distance(torch.stack(self._parts), torch.stack(self._wholes)), noise)
         limit = self.sampler.find_limit(noise)

@@ -52,7 +52,7 @@ class Token:
     @classmethod
     def parse(cls, text: str, source: str) -> "Token":
         """Return the token that `reveal` has written as `text`. An error names its `source`, but never quotes it."""
-        if match := _FORM.fullmatch(text.strip()):
+        if match := _FORM.fullmatch(strip_invitation(text)):
             with suppress(ValueError, UsageError):
                 if SITE_NAME.fullmatch(name := _decode(match[2]).decode()):
                     token = cls(name, _decode(match[3]), match[4])
@@ -122,8 +122,8 @@ def parse_relay_address(address: str) -> tuple[str, int]:
             return parts.hostname, parts.port or 443
     # The address is not quoted, since its other parts may hold a password.
     raise UsageError(
-        f"The coordinator's address must be {_SCHEME}HOST:PORT, without a path or a user. Pass the token separately. "
-        "`anabranch coordinator` prints its address."
+        f"The coordinator's address must be {_SCHEME}HOST:PORT, with a port from 1 to 65535, and without a path or a "
+        "user. Pass the token separately. `anabranch coordinator` prints its address."
     )
 
 
@@ -173,6 +173,11 @@ def using_token(token: str) -> Iterator[None]:
 def is_token_file(word: str) -> bool:
     """Return whether the argument `word` of a command is meant as a token's file, and not as an address."""
     return word.endswith(".token") or os.path.isfile(word)  # noqa: PTH113 - it never raises
+
+
+def strip_invitation(text: str) -> str:
+    """Return the token in `text`, which may be the whole line that `anabranch host` has printed."""
+    return text.strip().removeprefix("anabranch join ").strip()
 
 
 def has_address(text: str) -> bool:
