@@ -146,6 +146,10 @@ def test_command_that_fails_on_a_part_shows_its_error(start):
     assert "shape '[16, 8]' is invalid" in output
 
 
+def test_command_that_asks_a_question_is_told_why_it_has_no_answer(start):
+    assert "cannot answer a program's questions" in start("check", "--", PYTHON, "-c", "input()").finish(1)
+
+
 def test_host_stops_with_a_finding_unless_it_is_told_to_go_on(start):
     run = start("host", *LOOPBACK, "--", *LOOP, "negatives")
     output = run.finish(1)

@@ -74,6 +74,8 @@ def fail(tmp_path, monkeypatch, capsys):
         ("join --yes --new missing.token", "Cannot read the token in missing.token"),
         ("join west.token sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
         ("join west.token --out test --yes sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
+        ("check -- train.ipynb", "Export the notebook as a script"),
+        ("join west.token --address hub:1 -- sh", "Did you mean --join?"),
         ("host anabranch3.cut", "To enter one, use `anabranch join`."),
         ("host --address hub:99999 -- sh", "a port from 1 to 65535"),
         ("check -- sh prepare.sh && sh train.sh", "would get && as an argument"),
@@ -81,6 +83,11 @@ def fail(tmp_path, monkeypatch, capsys):
 )
 def test_mistake_is_named_with_its_remedy(arguments, message, fail):
     assert message in fail(*arguments.split())
+
+
+def test_script_that_is_no_program_gets_its_interpreter(fail, tmp_path):
+    (tmp_path / "train.sh").write_text("python train.py")
+    assert "anabranch host -- sh train.sh" in fail("host", "--", "train.sh")
 
 
 def test_unknown_option_of_the_strategy_is_named_before_the_command_starts(fail, tmp_path):

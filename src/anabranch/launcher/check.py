@@ -61,10 +61,12 @@ def run_check(
             return report
         if code == 0 and hosted.has_receipt("joined") and not hosted.has_receipt("refused"):
             return TOO_FEW_STEPS
-        if read_last_lines(log, 1):
+        if last_lines := read_last_lines(log, 1):
             doing = read_progress(hosted)
             say(f"The command has ended{f' while the check was {doing}' if doing else ''}. Its output ends with:")
             show_last_lines(log)
+            if last_lines[0].endswith("EOF when reading a line"):
+                say("The check cannot answer a program's questions. Pass the answers as its arguments.")
         raise CheckFailed(command.find_exit_code(code or 0))
 
 

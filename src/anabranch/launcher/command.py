@@ -82,6 +82,10 @@ def check_command(words: Sequence[str], usage: str) -> None:
         return
     if words[0].endswith(".py"):
         remedy = f"Write: {usage} -- python {format_command(words)}"
+    elif words[0].endswith(".ipynb"):
+        remedy = "Export the notebook as a script, with `jupyter nbconvert --to script`, and run that with python."
+    elif os.path.isfile(words[0]):  # noqa: PTH113 - it never raises
+        remedy = f"It is a file, so name its interpreter, as in: {usage} -- sh {format_command(words)}"
     elif words[0] == "train":
         remedy = f"Write: {usage} -- anabranch {format_command(words)}"
     elif " " in words[0]:

@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 SWITCH_VALUES = ("True", "False", "None")
 _SYNONYMS = {
-    **dict.fromkeys(("--nproc", "--nprocs", "--nproc-per-node", "--np", "-np", "-n", "--world-size"), "--workers"),
-    **dict.fromkeys(("--port", "--host", "--bind", "--address"), "--listen"),
-    "--token": "--token-file",
+    **dict.fromkeys(("--nproc", "--nprocs", "--nproc-per-node", "--np", "-np", "-n", "--world-size"), ("--workers",)),
+    **dict.fromkeys(("--port", "--host", "--bind", "--address"), ("--listen", "--join")),
+    "--token": ("--token-file",),
 }
-"""Our flags for those of other tools that are spelled too differently to be found as typos."""
+"""Our flags for those of other tools that differ too much to be found as typos. A command offers its first."""
 _ADDRESSES = ("join", "address", "coordinator", "listen")
 _COLUMNS_AND_CLASSES = ("labels", "target", "ignore", "categorical", "numeric", "sample_weight", "keep", "label")
 _BACKUPS = ("backup", "init_from")
@@ -225,7 +225,8 @@ def check_arguments(
             continue
         typed, equals, value = text.partition("=")
         if (flag := typed.replace("_", "-")) not in known:
-            closest = _SYNONYMS[flag] if _SYNONYMS.get(flag) in known else find_closest_name(flag, known, cutoff=0.7)
+            synonym = next((name for name in _SYNONYMS.get(flag, ()) if name in known), None)
+            closest = synonym or find_closest_name(flag, known, cutoff=0.7)
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
             raise ArgumentError(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
         has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in SWITCH_VALUES)
