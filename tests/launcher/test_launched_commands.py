@@ -17,8 +17,9 @@ from anabranch.cli.main import main
 from anabranch.launcher.coordinator import HostCoordinator
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.join import read_addressed_token
-from anabranch.sites import Token
+from anabranch.sites import Token, check_same_coordinator
 from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="tests/cli/test_windows_site.py covers Windows")
 
@@ -76,6 +77,8 @@ def fail(tmp_path, monkeypatch, capsys):
         ("join west.token --out test --yes sh train.sh", "Write: anabranch join TOKEN -- sh train.sh"),
         ("check -- train.ipynb", "Export the notebook as a script"),
         ("join west.token --address hub:1 -- sh", "Did you mean --join?"),
+        ("host \N{EM DASH} sh train.sh", "Write: anabranch host -- sh train.sh"),
+        ("host -- source env.sh", "a command of the shell"),
         ("host anabranch3.cut", "To enter one, use `anabranch join`."),
         ("host --address hub:99999 -- sh", "a port from 1 to 65535"),
         ("check -- sh prepare.sh && sh train.sh", "would get && as an argument"),
@@ -100,6 +103,14 @@ def test_whole_invitation_serves_as_its_token(tmp_path):
     line = f"  anabranch join {token.reveal()}\n"
     (tmp_path / "site2.token").write_text(line)
     assert read_addressed_token(line) == read_addressed_token(str(tmp_path / "site2.token")) == token
+
+
+def test_own_address_of_a_command_is_noticed_unless_it_is_the_jobs(tmp_path):
+    path = tmp_path / "site2.token"
+    path.write_text(Token("site2", bytes(32), "s" * 43).with_hosts("127.0.0.1:29400").reveal())
+    check_same_coordinator(str(path), "https://127.0.0.1:29400/", None, None)
+    with pytest.warns(Notice, match="own address https://127.0.0.1:1 replaces"):
+        check_same_coordinator(str(path), "https://127.0.0.1:1", None, None)
 
 
 def test_other_command_of_an_unfinished_job_is_shown_and_refused(fail):

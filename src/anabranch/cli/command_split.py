@@ -7,6 +7,7 @@ from anabranch.errors import UsageError
 from anabranch.utils.formatting import shell_quote
 
 DASHES = "--"
+_ANY_DASHES = "-\N{EN DASH}\N{EM DASH}"  # A chat or an editor may replace two dashes by a long one.
 
 
 def has_command(name: str, arguments: Sequence[str]) -> bool:
@@ -26,5 +27,6 @@ def check_dashes(arguments: Sequence[str], usage: str) -> None:
         return
     for index, word in enumerate(arguments):
         if shutil.which(word):
-            fixed = " ".join(map(shell_quote, [*arguments[:index], DASHES, *arguments[index:]]))
+            flags = [each for each in arguments[:index] if each.strip(_ANY_DASHES)]
+            fixed = " ".join(map(shell_quote, [*flags, DASHES, *arguments[index:]]))
             raise UsageError(f"Two dashes must precede the training command. Write: {usage} {fixed}")

@@ -92,6 +92,8 @@ def check_command(words: Sequence[str], usage: str) -> None:
         remedy = "Remove the quotes around the command."
     elif "=" in words[0]:
         remedy = "Set environment variables before `anabranch`."
+    elif words[0] in ("cd", "source", "export"):
+        remedy = "That is a command of the shell, so run it before `anabranch`."
     else:
         remedy = "Check its name, and activate the environment in which it is installed."
     raise UsageError(f"There is no program {shell_quote(words[0])}. {remedy}")

@@ -158,6 +158,10 @@ def check_same_coordinator(launched_file: str, address: object, token: object, t
             "The command names a coordinator or a token of its own, so it would join another job. Remove that, or run "
             "the command without `anabranch host` or `join`."
         )
+    if address is not None and (launched := read_token(token_file=launched_file)):
+        own = normalize_relay_address(str(address))
+        if own != launched.address:  # It may be another way to the same coordinator, whose certificate is checked.
+            notice(f"The command's own address {own} replaces the job's. Remove it, unless it leads to the same host.")
 
 
 @contextmanager
