@@ -1,6 +1,5 @@
-"""File permissions of saved tensors, and the limits of old releases of safetensors."""
+"""The files of saved tensors, and the limits of old releases of safetensors."""
 
-import errno
 import os
 from pathlib import Path
 
@@ -35,11 +34,40 @@ def test_only_a_long_write_with_an_old_safetensors_is_blocking(
     assert bool(describe_blocking_write(int(size), seconds)) == warns
 
 
-@pytest.mark.parametrize("text", ["I/O error: Full (os error {})", "IoError(Os {{ code: {}, kind: StorageFull }})"])
-def test_full_disk_is_named_with_each_release(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object) -> None:
-        raise safetensors.SafetensorError(text.format(errno.ENOSPC))
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no limit on a file's size")
+def test_failed_write_is_named_and_keeps_the_earlier_file(tmp_path):
+    import resource
 
-    monkeypatch.setattr(safetensors.torch, "save_file", fail)
-    with pytest.raises(StorageError, match="No space left"):
-        write_tensors(tmp_path / "model.safetensors", {"x": torch.ones(2)})
+    path = tmp_path / "model.safetensors"
+    write_tensors(path, {"x": torch.ones(2)})
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
+    try:
+        with pytest.raises(StorageError, match="too large"):
+            write_tensors(path, {"x": torch.ones(10_000)})
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert safetensors.torch.load_file(path)["x"].tolist() == [1, 1]
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("metadata", [None, {"note": 'a "größe"\n'}])
+def test_file_has_the_bytes_that_the_library_writes(metadata, tmp_path):
+    tensors = {"b": torch.rand(3, 2), "a": torch.tensor(7), "é": torch.rand(3).bfloat16(), "c": torch.ones(3) > 0}
+    write_tensors(tmp_path / "file", tensors, metadata)
+    assert (tmp_path / "file").read_bytes() == safetensors.torch.save(tensors, metadata)
+
+
+@pytest.mark.parametrize(
+    "dtype", [torch.bool, torch.uint8, torch.int32, torch.float16, torch.float64, torch.float8_e4m3fn]
+)
+def test_library_reads_views_and_tied_tensors(dtype, tmp_path):
+    whole = torch.arange(12).reshape(3, 4).to(dtype)
+    tensors = {"whole": whole, "tied": whole, "turned": whole.T, "column": whole[:, 1], "scalar": whole[1, 1]}
+    tensors |= {"empty": whole[:0], "repeated": whole[0].expand(2, 4), "weight": torch.ones(3, requires_grad=True)}
+    write_tensors(tmp_path / "file", tensors)
+    read = safetensors.torch.load_file(tmp_path / "file")
+    assert read.keys() == tensors.keys()
+    for name, tensor in tensors.items():
+        assert read[name].dtype == tensor.dtype
+        assert torch.equal(read[name].double(), tensor.double())

@@ -290,7 +290,7 @@ class Membership:
             self._warn_of_blocking_checkpoints(layout)
 
     def _warn_of_blocking_checkpoints(self, layout: Layout | None) -> None:
-        """Warn if an old safetensors could silence the heartbeat. This also covers the files that a trainer saves."""
+        """Warn if an old safetensors could silence the heartbeat while a trainer or a script saves with it."""
         size = sum(tensor.nbytes for tensor in self.protocol.transfer.own_tensors.values())
         if layout is not None:  # A user's optimizer has no state yet.
             size = max(size, _CHECKPOINT_BYTES_PER_WEIGHT * layout.count(layout.whole))

@@ -1,11 +1,11 @@
 """Reading and writing of safetensors files, and tensors backed by memory-mapped files."""
 
-import errno
-import os
-import re
+import json
 import tempfile
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import safetensors
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import CheckpointError
-from anabranch.utils.copy_on_write import get_address, read_bytes
+from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import replacing, storage_error
 from anabranch.utils.packages import find_outdated_version
 from anabranch.utils.platforms import (
@@ -26,15 +26,16 @@ from anabranch.utils.platforms import (
 )
 
 _SLOW_DISK_BYTES_PER_SECOND = 100e6
+_LENGTH_BYTES = 8
 
 
 def describe_blocking_write(size: int, seconds: float) -> str:
-    """Return a warning if saving `size` bytes could keep all other threads waiting for `seconds`, or else ""."""
+    """Return a warning if the library, saving `size` bytes, could hold other threads for `seconds`, or else ""."""
     if size < seconds * _SLOW_DISK_BYTES_PER_SECOND or not (version := find_outdated_version("safetensors")):
         return ""
     return (
         f"safetensors {version} holds Python's interpreter lock while it writes, which may take more than "
-        f"{seconds:g} s for a checkpoint of about {size / 1e9:,.1f} GB."
+        f"{seconds:g} s for a trainer's checkpoint of about {size / 1e9:,.1f} GB."
     )
 
 
@@ -49,34 +50,41 @@ def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | 
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> None:
-    """Write `tensors` to a safetensors file atomically, without copying contiguous CPU tensors."""
-    cpu_tensors, addresses = {}, set[int]()
-    for name, tensor in tensors.items():
-        content = tensor.detach().cpu().contiguous()
-        # Tied tensors are stored under each of their names, so that `load_state_dict` finds them all.
-        cpu_tensors[name] = content.clone() if get_address(content) in addresses else _with_separate_storage(content)
-        addresses.add(get_address(content))
+    """Write `tensors` to a safetensors file atomically, without copying contiguous CPU tensors.
+
+    Tensors may share their storage. Tied ones are stored under each name, so that `load_state_dict` finds them all.
+    """
+    # Before 0.8, the library's writer holds the interpreter lock, which would silence a site's heartbeat.
+    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # That keeps each aligned.
+    header = _encode_header({name: tensors[name] for name in names}, metadata)
     with replacing(path) as partial:
         delete_file(partial, missing_ok=True)
-        partial.touch()
-        mode = partial.stat().st_mode
-        try:
-            safetensors.torch.save_file(cpu_tensors, partial, metadata)
-        except safetensors.SafetensorError as error:
-            match = re.search(r"(?:os error|Os \{ code:) (\d+)", str(error))  # The second is the form of 0.4.
-            code = int(match[1]) if match else errno.EIO
-            raise OSError(code, os.strerror(code)) from error
-        partial.chmod(mode)  # follow the user's umask: safetensors makes its files private
+        with partial.open("xb") as file:
+            file.write(header)
+            for name in names:
+                file.write(read_bytes(tensors[name]).data)
 
 
-def _with_separate_storage(tensor: Tensor) -> Tensor:
-    """Return a tensor that shares the memory of `tensor` but has its own storage object.
+def _encode_header(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None) -> bytes:
+    """Return the start of a safetensors file, which the bytes of the `tensors` follow in their order."""
+    entries: dict[str, Any] = {} if metadata is None else {"__metadata__": metadata}
+    end = 0
+    for name, tensor in tensors.items():
+        dtype, packed = _describe_dtype(tensor.dtype)
+        shape = [*tensor.shape[:-1], *(size * packed for size in tensor.shape[-1:])]
+        entries[name] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end + tensor.nbytes]}
+        end += tensor.nbytes
+    text = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
-    safetensors rejects tensors that are views of one storage.
-    """
-    if not tensor.numel():
-        return tensor.clone()
-    return torch.from_numpy(read_bytes(tensor)).view(tensor.dtype).view(tensor.shape)
+
+@cache
+def _describe_dtype(dtype: torch.dtype) -> tuple[str, int]:
+    """Return the library's name for `dtype`, and the number of its values that torch packs into one element."""
+    content = safetensors.torch.save({"probe": torch.empty(1, dtype=dtype, device="cpu")})
+    entry = json.loads(content[_LENGTH_BYTES : -dtype.itemsize])["probe"]
+    return entry["dtype"], entry["shape"][0]
 
 
 def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
