@@ -133,6 +133,8 @@ def _run_command(arguments: list[str]) -> int:
         print(f"anabranch {__version__}")
         return 0
     name, *rest = arguments
+    if name.startswith("-") and (later := next((word for word in rest if word in COMMANDS), None)):
+        raise UsageError(f"Options follow their command. Begin with `anabranch {later}`, and put {name} after that.")
     if name not in COMMANDS:
         raise unknown_name("command", name, COMMANDS)
     flags = split_command(rest)[0] if has_command(name, rest) else rest

@@ -12,6 +12,10 @@ from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_la
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckReport, read_progress
 from anabranch.utils.hosted_site import HostedSite
 
+_REMEDIES = {
+    "EOF when reading a line": "The check cannot answer a program's questions. Pass the answers as its arguments.",
+    "name 'anabranch' is not defined": "Add the line `import anabranch` to the script.",
+}
 _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
 
 
@@ -65,8 +69,9 @@ def run_check(
             doing = read_progress(hosted)
             say(f"The command has ended{f' while the check was {doing}' if doing else ''}. Its output ends with:")
             show_last_lines(log)
-            if last_lines[0].endswith("EOF when reading a line"):
-                say("The check cannot answer a program's questions. Pass the answers as its arguments.")
+            for error, remedy in _REMEDIES.items():
+                if error in last_lines[0]:
+                    say(remedy)
         raise CheckFailed(command.find_exit_code(code or 0))
 
 

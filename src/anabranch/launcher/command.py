@@ -1,6 +1,7 @@
 """A user's command that runs as a site, and the signals and the end of all its processes."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -40,6 +41,7 @@ _SILENT_SECONDS = 60.0
 _SAVING_SECONDS = 60.0  # for processes that outlive the command's own after a signal
 _LEFT_SECONDS = 5.0
 _LAST_SIGNAL = 3
+_PYTHON = re.compile(r"python[0-9.]*(\.exe)?")
 _SHELL_OPERATORS = ("&&", "||")  # A lone | or ; may be a program's delimiter.
 # It waits for the end of its input, which also comes if the launcher is killed.
 _REAPER = """\
@@ -79,6 +81,7 @@ def check_command(words: Sequence[str], usage: str) -> None:
             f"script, and write: {usage} -- sh train.sh"
         )
     if shutil.which(words[0]):
+        _check_script(words, usage)
         return
     if words[0].endswith(".py"):
         remedy = f"Write: {usage} -- python {format_command(words)}"
@@ -97,6 +100,17 @@ def check_command(words: Sequence[str], usage: str) -> None:
     else:
         remedy = "Check its name, and activate the environment in which it is installed."
     raise UsageError(f"There is no program {shell_quote(words[0])}. {remedy}")
+
+
+def _check_script(words: Sequence[str], usage: str) -> None:
+    """Raise a `UsageError` if `words` run Python without a script, or with one that is missing."""
+    if not _PYTHON.fullmatch(Path(words[0]).name):
+        return
+    if len(words) == 1:
+        raise UsageError(f"Python has no script to run. Name it, as in: {usage} -- python train.py")
+    if words[1].endswith(".py") and not words[1].startswith("-") and not os.path.exists(words[1]):  # noqa: PTH110 - it never raises
+        other = f" Without a command, `{usage}` fetches the host's files." if "join" in usage else ""
+        raise UsageError(f"There is no file {shell_quote(words[1])}. Check its name and the working folder.{other}")
 
 
 def check_strategy(text: str) -> None:

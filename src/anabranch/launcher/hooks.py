@@ -74,7 +74,10 @@ def _check_step(optimizer: object, *_: object) -> None:
     name = type(optimizer).__name__
     exemption = "If these steps do not train the job's model, pass --allow-other-steps to the launcher."
     if process.job_number > 1:
-        refuse(f"The program steps {name} after its job has finished, so each site would train alone. {exemption}")
+        refuse(
+            f"The program steps {name} after its job has finished, so each site would train alone. Call finish() only "
+            f"after the last epoch. {exemption}"
+        )
     refuse(
         f"The program steps {name} in a loop of its own, so it would train alone. {exemption} Otherwise add these "
         "lines, with which the script also runs without the launcher:",

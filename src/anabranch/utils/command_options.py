@@ -26,6 +26,8 @@ _SYNONYMS = {
     "--token": ("--token-file",),
 }
 """Our flags for those of other tools that differ too much to be found as typos. A command offers its first."""
+_OFF = ("false", "no", "off", "0")
+_UNIT = re.compile(r"[kKMGT]?i?(bit|B|bps)(/s)?|[mu]?s|min|h")
 _ADDRESSES = ("join", "address", "coordinator", "listen")
 _COLUMNS_AND_CLASSES = ("labels", "target", "ignore", "categorical", "numeric", "sample_weight", "keep", "label")
 _BACKUPS = ("backup", "init_from")
@@ -53,6 +55,7 @@ class CommandOption:
         settings: The field's `tyro.conf.arg`.
         is_positional: Whether it has no flag.
         is_negatable: Whether it is a switch that also has the form --no-NAME.
+        is_repeated: Whether it takes one value from each of its uses.
     """
 
     path: tuple[str, ...]
@@ -63,6 +66,7 @@ class CommandOption:
     settings: Any
     is_positional: bool
     is_negatable: bool
+    is_repeated: bool = False
 
     @property
     def is_switch(self) -> bool:
@@ -107,19 +111,36 @@ class HelpRequest(Exception):
 
 @dataclasses.dataclass(frozen=True)
 class Word:
-    """An argument that is neither a flag nor a flag's value. `flag` and `value` are the option before it, if any."""
+    """An argument that is neither a flag nor a flag's value. The other fields describe any option before it."""
 
     index: int
     text: str
     flag: str = ""
     value: str | None = None
+    option: CommandOption | None = None
 
     def make_error(self, command: str) -> ArgumentError:
         """Return the error for a `command` that has no use for this word."""
-        remedy = f"Run `{command} -h` for examples."
+        remedy = self._advise() or f"Run `{command} -h` for examples."
         if self.flag:
             remedy = f"{self.flag} takes {'no' if self.value is None else 'one'} value. {remedy}"
         return ArgumentError(f"Unexpected argument '{self.text}'. {remedy}")
+
+    def _advise(self) -> str:
+        if self.option is None:
+            return ""
+        if self.value is None:
+            can_be_off = self.option.is_negatable or self.option.is_optional_switch
+            if self.text.lower() not in _OFF:
+                return "Remove that word."
+            return f"To turn it off, write --no-{self.option.name}." if can_be_off else "To turn it off, leave it out."
+        if self.option.is_repeated:
+            return (
+                f"Repeat it for each, as in {self.flag} {shell_quote(self.value)} {self.flag} {shell_quote(self.text)}."
+            )
+        if str in self.option.members and self.value[-1:].isdecimal() and _UNIT.fullmatch(self.text):
+            return f"Write the unit without a space: {self.flag} {self.value}{self.text}"
+        return "Put a value with spaces in quotes." if str in self.option.members else ""
 
 
 class _PlainSettings(NamedTuple):
@@ -153,6 +174,7 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
             _PlainSettings(field.metadata.get("metavar")),
             is_positional=False,
             is_negatable=False,
+            is_repeated=field.name in repeated,
         )
         for field in fields
     ]
@@ -169,7 +191,7 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
         option = by_flag.get(flag) or by_flag[flag.replace("no-", "", 1)]
         if bool not in option.members:
             value = value if equals else words.pop(0)
-            if option.path[0] in repeated:
+            if option.is_repeated:
                 values[option.path[0]] = (*values.get(option.path[0], ()), value)
             else:
                 values[option.path[0]] = int(value) if int in option.members else value
@@ -221,7 +243,7 @@ def check_arguments(
         if text == "--":
             return [*words, *(Word(*item) for item in remaining)]
         if not re.match(r"--?[a-zA-Z]", text):
-            words.append(Word(index, text, flag, value))
+            words.append(Word(index, text, flag, value, known.get(flag)))
             continue
         typed, equals, value = text.partition("=")
         if (flag := typed.replace("_", "-")) not in known:

@@ -6,6 +6,7 @@ from torch import nn
 
 from anabranch.errors import UsageError
 from anabranch.integrations.feed.source import ExampleSource
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.torch_compat import is_batch_norm
 
 SEEDS = 1 << 32
@@ -62,7 +63,7 @@ def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, acc
         multiple = size if source.drops_last else 1
         return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % SEEDS)
     if source.is_collated:
-        problem = "because this loader's batches are already collated. Pass a plain DataLoader with a batch_size"
+        problem = "because this is no plain DataLoader, or its batches are already collated. Pass one with a batch_size"
     elif least * group > 1:
         problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
     else:
@@ -70,7 +71,12 @@ def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, acc
             "because each has one example. Only the callbacks for trainers can assign whole microbatches. Use a "
             "larger batch with less accumulation"
         )
-    raise UsageError(f"The sites cannot divide the batches, {problem}, or remove split_batches.")
+    raise UsageError(f"The sites cannot divide the batches, {problem}, or {describe_unsplit()}.")
+
+
+def describe_unsplit() -> str:
+    """Return the advice on how to let each site add a batch of its own."""
+    return "pass --no-split-batches to `anabranch host`" if is_hosted() else "remove split_batches"
 
 
 def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
@@ -79,6 +85,6 @@ def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
     if proposal.group != job.group or not (proposal.batch == job.batch or has_more_processes):
         raise UsageError(
             f"This site's batches have {proposal.batch:,} examples in all processes, and the job's {job.batch:,}. "
-            "Its loop does its own accumulation, so it needs the batch and the accumulation of the first site. Give "
+            "A loop of your own needs the batch size and any accumulation of the first site. Give "
             "all sites those that the smallest can take, and start that one first."
         )

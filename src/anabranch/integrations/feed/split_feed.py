@@ -25,6 +25,7 @@ from anabranch.integrations.feed.recipe import (
     FirstSite,
     Recipe,
     check_one_microbatch,
+    describe_unsplit,
     propose_recipe,
 )
 from anabranch.integrations.feed.samplers import find_length
@@ -127,8 +128,7 @@ class SplitFeed(Feed):
             return SplitOrder(loader, self.open_further(source, number), self._begin_part, error)
         if self.recipe is not None:
             return SplitOrder(loader, self.open_further(source, number), self._begin_part)
-        parts = self.open(source, proposal)
-        check_one_microbatch(proposal, parts.order.recipe)
+        parts = self.open(source, proposal, has_own_loop=True)
         self._watch_losses(loader, parts.order.recipe)
         self._unused_parts = 0
         return SplitOrder(loader, parts, self._begin_part)
@@ -157,11 +157,14 @@ class SplitFeed(Feed):
         limit: int | None = None,
         own: FirstSite | None = None,
         stored: FirstSite | None = None,
+        *,
+        has_own_loop: bool = False,
     ) -> PartLoader:
         """Agree on the recipe, given the site's `proposal`, and return the loader of its part of `source`. Collective.
 
         A pass takes at most `limit` microbatches of the whole site. A trainer that keeps the first site's microbatches
-        describes its `own` site, and passes the first one if its checkpoint has `stored` that.
+        describes its `own` site, and passes the first one if its checkpoint has `stored` that. A site that
+        `has_own_loop` cannot adopt another batch.
         """
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal))
@@ -170,12 +173,14 @@ class SplitFeed(Feed):
         if sum(self.processes.max(checksum, -checksum)):
             raise UsageError(
                 "The sites cannot divide the batches, because this site's processes already read different data. Give "
-                "all of them the whole data, with a DistributedSampler or none, or remove split_batches."
+                f"all of them the whole data, with a DistributedSampler or none, or {describe_unsplit()}."
             )
         own_checksum = order.hash_data()
         proposal = proposal._replace(checksum=COUNTS_DATA + own_checksum)
         self._gpus = own.gpus if own else 1
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
+        if has_own_loop:
+            check_one_microbatch(proposal, recipe)
         if recipe != proposal:
             order = JobOrder(source, recipe, limit)
             own_checksum = order.hash_data()
@@ -193,6 +198,7 @@ class SplitFeed(Feed):
                 "own. An epoch then covers only that share of each site's data."
             )
             text += " Each site counts by the size of its data." if counts_data else ""
+            text += " If that is not intended, give it the first site's data."
         self._say(text)
         return self._make_loader(order)
 

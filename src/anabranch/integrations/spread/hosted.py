@@ -31,7 +31,10 @@ _CHECKED = ("steps", "steps_per_epoch", "process_group", "loss_reduction", YIELD
 
 def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> Spread:
     """Call `spread` with these arguments, and with the launcher's for those that they leave out."""
-    options = dict(inspect.signature(spread).bind(*args, **keywords).arguments)
+    try:
+        options = dict(inspect.signature(spread).bind(*args, **keywords).arguments)
+    except TypeError as error:
+        raise UsageError(f"The call of spread is wrong: {error}. Write: spread(model, optimizer)") from None
     options |= options.pop("options", {})
     module = options.pop("module")
     optimizer = options.pop("optimizer")

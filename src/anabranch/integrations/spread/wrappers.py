@@ -172,7 +172,12 @@ def _find_instances(kind: type) -> list[Any]:
 
 
 def check_module(module: nn.Module) -> None:
-    """Raise a `UsageError` if `module` is a TorchScript module, uses FSDP1 or has uninitialized parameters."""
+    """Raise a `UsageError` if `module` is no module or a TorchScript one, uses FSDP1 or is uninitialized."""
+    if not hasattr(module, "named_parameters"):
+        raise UsageError(
+            f"spread needs the model itself, but got a value of type {type(module).__name__}. Pass a torch.nn.Module, "
+            "as in spread(model, optimizer). Several go into a torch.nn.ModuleList."
+        )
     if isinstance(module, torch.jit.ScriptModule):
         raise UsageError(
             "spread does not support TorchScript modules, which cannot have hooks. Pass the original module, or use "

@@ -495,7 +495,10 @@ class Admission:
         if difference:
             return difference
         if get_name(self._site) in map(get_name, job.members):
-            return "a running site has the same name. Give each site a name of its own"
+            return (
+                "a running site has the same name. Give each site a name of its own. A token holds the name, so each "
+                "site needs its own from `anabranch invite NAME`"
+            )
         if self._compare_weights(job) == "refuse":
             return describe_unrelated(self.weights, Weights.of(job), fresh_start)
         if is_of_other_job and (problem := self.recovery.find_other_data(job.members)) is not None:

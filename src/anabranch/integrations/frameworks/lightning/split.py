@@ -14,7 +14,7 @@ from typing import Any
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.recipe import FirstSite, propose_recipe
+from anabranch.integrations.feed.recipe import FirstSite, describe_unsplit, propose_recipe
 from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
@@ -194,4 +194,4 @@ def _find_source(trainer: Any) -> ExampleSource:
         problem = "each would validate by its own clock. Give val_check_interval as a number"
     else:
         return ExampleSource(loaders.iterables, trainer.world_size)
-    raise UsageError(f"The sites cannot divide the batches, because {problem}, or remove split_batches.")
+    raise UsageError(f"The sites cannot divide the batches, because {problem}, or {describe_unsplit()}.")

@@ -20,7 +20,7 @@ from torch import Tensor
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.feed.cutting import StepPart
-from anabranch.integrations.feed.recipe import FirstSite, check_one_microbatch, propose_recipe
+from anabranch.integrations.feed.recipe import FirstSite, check_one_microbatch, describe_unsplit, propose_recipe
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
@@ -50,7 +50,7 @@ class TrainerSplit:
         if group > 1 and args.world_size > 1:
             raise UsageError(
                 f"{type(trainer).__name__} needs equal batches in all its processes, so a site of several cannot take "
-                "a share. Start a site for each process, or remove split_batches."
+                f"a share. Start a site for each process, or {describe_unsplit()}."
             )
         accumulate = args.gradient_accumulation_steps if group == 1 else 1
         self._own = propose_recipe(self._source, trainer.model, args.world_size, accumulate, group)
