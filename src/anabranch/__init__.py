@@ -102,6 +102,11 @@ def __getattr__(name: str) -> Any:
             "workers=8, cluster='ethernet-1g'). To predict times without training, call anabranch.plan. For several "
             "worker counts, run the command `anabranch simulate`."
         )
+    if name in ("prepare", "finish", "batches", "average_gradients"):
+        raise AttributeError(
+            f"anabranch has no function {name}. Write replica = anabranch.spread(model, optimizer), and call "
+            f"replica.{name}."
+        )
     if name == "SpreadCallback":  # An import would replace the text of an AttributeError.
         raise ImportError(
             "Each framework has its own SpreadCallback. Import it from anabranch.integrations.transformers or from "

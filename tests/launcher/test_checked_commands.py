@@ -146,8 +146,23 @@ def test_command_that_fails_on_a_part_shows_its_error(start):
     assert "shape '[16, 8]' is invalid" in output
 
 
-def test_command_that_asks_a_question_is_told_why_it_has_no_answer(start):
-    assert "cannot answer a program's questions" in start("check", "--", PYTHON, "-c", "input()").finish(1)
+@pytest.mark.parametrize(
+    ("lines", "remedy"),
+    [
+        ("input()", "cannot answer a program's questions"),
+        ("spread(model)", "Write: spread(model, optimizer)"),
+        ("spread(model.parameters(), optimizer)", "Pass a torch.nn.Module"),
+        ("spread(model, optimizer)(torch.ones(2))", "does not wrap the model"),
+        ("spread(model, optimizer).batches([1, 2])", "Pass steps to spread"),
+        ("anabranch.prepare([1, 2])", "replica.prepare"),
+    ],
+)
+def test_slip_in_a_script_gets_its_remedy(lines, remedy, start):
+    script = (
+        "import anabranch, torch; from anabranch import spread; model = torch.nn.Linear(2, 2); "
+        f"optimizer = torch.optim.SGD(model.parameters()); {lines}"
+    )
+    assert remedy in " ".join(start("check", "--", PYTHON, "-c", script).finish(1).split())
 
 
 def test_host_stops_with_a_finding_unless_it_is_told_to_go_on(start):

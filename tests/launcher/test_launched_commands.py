@@ -85,6 +85,9 @@ def fail(tmp_path, monkeypatch, capsys):
         ("--try-sites 2 host -- sh", "Begin with `anabranch host`"),
         ("check -- python3", "Python has no script"),
         ("join west.token -- python3 train.py", "There is no file train.py"),
+        ("host --address 29400 -- sh", "has no host"),
+        ("host --strategy diloco --every 10 -- sh", '--strategy "NAME --every VALUE"'),
+        ("check --upload 2,5Mbit/s -- sh", "Write a decimal point"),
         ("host anabranch3.cut", "To enter one, use `anabranch join`."),
         ("host --address hub:99999 -- sh", "a port from 1 to 65535"),
         ("check -- sh prepare.sh && sh train.sh", "would get && as an argument"),
@@ -97,6 +100,11 @@ def test_mistake_is_named_with_its_remedy(arguments, message, fail):
 def test_script_that_is_no_program_gets_its_interpreter(fail, tmp_path):
     (tmp_path / "train.sh").write_text("python train.py")
     assert "anabranch host -- sh train.sh" in fail("host", "--", "train.sh")
+
+
+def test_file_in_place_of_a_module_is_refused(fail, tmp_path):
+    (tmp_path / "train.py").touch()
+    assert "Remove -m" in fail("check", "--", PYTHON, "-m", "train.py")
 
 
 def test_unknown_option_of_the_strategy_is_named_before_the_command_starts(fail, tmp_path):

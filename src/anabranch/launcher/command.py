@@ -36,12 +36,13 @@ TICK_SECONDS = 0.1
 NOT_JOINED = 3
 """The exit code after a command that has succeeded without being a site."""
 
+PYTHON_NAME = re.compile(r"python[\d.]*|py")
+
 _BOOT = Path(__file__).resolve().parent / "boot"
 _SILENT_SECONDS = 60.0
 _SAVING_SECONDS = 60.0  # for processes that outlive the command's own after a signal
 _LEFT_SECONDS = 5.0
 _LAST_SIGNAL = 3
-_PYTHON = re.compile(r"python[0-9.]*(\.exe)?")
 _SHELL_OPERATORS = ("&&", "||")  # A lone | or ; may be a program's delimiter.
 # It waits for the end of its input, which also comes if the launcher is killed.
 _REAPER = """\
@@ -104,10 +105,12 @@ def check_command(words: Sequence[str], usage: str) -> None:
 
 def _check_script(words: Sequence[str], usage: str) -> None:
     """Raise a `UsageError` if `words` run Python without a script, or with one that is missing."""
-    if not _PYTHON.fullmatch(Path(words[0]).name):
+    if not PYTHON_NAME.fullmatch(Path(words[0]).name.removesuffix(".exe")):
         return
     if len(words) == 1:
         raise UsageError(f"Python has no script to run. Name it, as in: {usage} -- python train.py")
+    if words[1] == "-m" and "".join(words[2:3]).endswith(".py") and os.path.isfile(words[2]):  # noqa: PTH113 - it never raises
+        raise UsageError(f"python -m takes the name of a module, but {shell_quote(words[2])} is a file. Remove -m.")
     if words[1].endswith(".py") and not words[1].startswith("-") and not os.path.exists(words[1]):  # noqa: PTH110 - it never raises
         other = f" Without a command, `{usage}` fetches the host's files." if "join" in usage else ""
         raise UsageError(f"There is no file {shell_quote(words[1])}. Check its name and the working folder.{other}")

@@ -2,14 +2,13 @@
 
 import asyncio
 import os
-import re
 import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.launcher.command import format_command
+from anabranch.launcher.command import PYTHON_NAME, format_command
 from anabranch.launcher.download import download
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.libraries import compare_versions
@@ -29,7 +28,6 @@ DATA_OPTIONS = (
 """The options of `anabranch train` that a host may give a site unasked. They only say how its own files are read."""
 
 _NAMED_DATA = ("digits", "mnist", "coursera-digits")
-_PYTHON = re.compile(r"python[\d.]*|py")
 _SHELL_SCRIPTS = (".bat", ".cmd")  # Windows would pass their arguments through its shell.
 
 
@@ -113,7 +111,7 @@ def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
 
 def _find_program(name: str) -> list[str]:
     """Return the words that start the program `name` in the environment of this process."""
-    if _PYTHON.fullmatch(name):
+    if PYTHON_NAME.fullmatch(name):
         return [sys.executable]
     if name == "anabranch":
         return [sys.executable, "-m", "anabranch"]

@@ -113,7 +113,11 @@ def _run_site(
     if has_joined:
         say("The job has not finished here. The same command brings this site back.")
     if fetched and not signals.received:
-        say("If the command has failed for a missing file or module, the host can add that with --send PATH.")
+        say(
+            "If the command has failed for a missing file or module, the host can add that with --send PATH."
+            if fetched == site.files
+            else "The host sends no files, so the command needs your own copies of its script and data in this folder."
+        )
     return code
 
 

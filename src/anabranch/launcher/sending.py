@@ -65,7 +65,9 @@ def check_sent(paths: Sequence[str]) -> None:
     """Raise a `UsageError` unless all `paths` of --send exist inside the working folder."""
     for path in map(Path, paths):
         if not path.exists():
-            raise UsageError(f"--send {shell_quote(path)} does not exist. Check its name.")
+            raise UsageError(
+                f"--send {shell_quote(path)} does not exist. Check its name. For several paths, repeat --send."
+            )
         if not path.resolve().is_relative_to(Path.cwd().resolve()):
             raise UsageError(f"--send {shell_quote(path)} leads out of the working folder. Copy it into that.")
 

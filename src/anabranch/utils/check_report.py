@@ -103,7 +103,8 @@ class CheckReport:
 TOO_FEW_STEPS = CheckReport(
     "unchecked",
     "The loop has ended after too few steps of the job's optimizer.",
-    "Make sure that it calls that optimizer's step(), or check a longer run.",
+    "Make sure that it steps the optimizer that spread has got, and calls finish() only afterwards. Or check a longer "
+    "run.",
 )
 
 

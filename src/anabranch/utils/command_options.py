@@ -246,10 +246,13 @@ def check_arguments(
             words.append(Word(index, text, flag, value, known.get(flag)))
             continue
         typed, equals, value = text.partition("=")
+        previous = flag
         if (flag := typed.replace("_", "-")) not in known:
             synonym = next((name for name in _SYNONYMS.get(flag, ()) if name in known), None)
             closest = synonym or find_closest_name(flag, known, cutoff=0.7)
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
+            if not closest and previous == "--strategy":
+                advice += f' If it belongs to the strategy, quote both, as in --strategy "NAME {typed} VALUE".'
             raise ArgumentError(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
         has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in SWITCH_VALUES)
         is_bare = known[flag].is_optional_switch and not (has_value and flag == f"--{known[flag].name}")

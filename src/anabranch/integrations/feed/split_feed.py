@@ -335,8 +335,8 @@ class SplitFeed(Feed):
         if unused or self._is_in_part:
             return
         cause = (
-            "Take all batches from that loader, and not from the original one or from skip_first_batches. With out=, "
-            "or after replica.load_state_dict, it resumes at the job's step by itself."
+            "Prepare the training loader, and take all batches from the result, not from the original or from "
+            "skip_first_batches. With out=, or after replica.load_state_dict, it resumes at the job's step by itself."
         )
         if is_first and self.share.fraction < 1:
             raise UsageError(

@@ -119,6 +119,7 @@ class Spread:
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes, site_loop=joined.loop)
         checked = None
+        self._is_checked_without_length = is_checked() and not steps
         if joined and is_checked():
             from anabranch.integrations.spread.checked import make_checked_feed
 
@@ -310,9 +311,11 @@ class Spread:
             10
         """
         self._check_connected("batches")
-        if not self._setup.events.total_steps:
-            if not (type(self._default_steps) is int and self._default_steps > 0):
-                raise UsageError("batches needs the length of the job. Pass steps to spread.")
+        has_length = bool(self._setup.events.total_steps)
+        has_default = type(self._default_steps) is int and self._default_steps > 0
+        if not has_default and (self._is_checked_without_length or not has_length):
+            raise UsageError("batches needs the length of the job. Pass steps to spread.")
+        if not has_length:
             self._progress.set_length(self._default_steps)
         return self._batches.iter_until_end(loader)
 

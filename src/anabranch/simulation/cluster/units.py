@@ -65,6 +65,8 @@ def parse_link_option(name: Literal["bandwidth", "latency"], value: float | str)
         UsageError: If `value` is invalid, or is text without a unit whose value is implausible in the base unit.
     """
     text = _QUANTITY.fullmatch(value.strip()) if isinstance(value, str) else None
+    if text and re.match(r",\d", text[2]):
+        raise UsageError(f"{flag(name)} has a comma in {value!r}. Write a decimal point, and no other separator.")
     if name == "bandwidth" and text and _get_scale(text[2], name) is None:
         raise UsageError(f"{flag(name)} needs a unit per second, as in 10Gbit/s or 1.25GB/s, got {value!r}.")
     number = parse_quantity(value, "bandwidth" if name == "bandwidth" else "time", flag(name))

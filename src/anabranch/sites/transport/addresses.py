@@ -34,6 +34,10 @@ def check_address(text: str) -> str:
     host, _ = parse_relay_address(address)
     if host in ("0.0.0.0", "::"):
         raise UsageError(f"No site can connect to {host}. Pass the name or IP address of this machine as --address.")
+    if host.isdecimal():
+        raise UsageError(
+            f"--address {text} has no host. Put the machine's name or IP address first, as in NAME:{host}."
+        )
     if not (is_relay_address(text) or text.rstrip("/").rpartition(":")[2].isdecimal()):
         raise UsageError(f"--address {text} has no port. Add the coordinator's, as in {text}:29400.")
     if text.removeprefix("https://").startswith("HOST:"):

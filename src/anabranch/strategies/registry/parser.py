@@ -185,7 +185,8 @@ def check_strategy_form(argument: object) -> None:
         )
     raise UsageError(
         f"Got an object of type {type(strategy).__name__}, which is not a strategy. Pass a name such as 'diloco', or "
-        "an object with a run(task, comm) method."
+        "an object with a run(task, comm) method. For spread, a scheduler goes to scheduler=, and a loader to "
+        "replica.prepare."
     )
 
 
