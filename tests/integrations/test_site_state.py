@@ -204,6 +204,16 @@ def test_other_optimizer_gets_a_notice_unless_it_wraps_the_known_one(capsys):
     assert "1 of the job's 9 steps" in capsys.readouterr().err
 
 
+def test_layer_that_is_replaced_after_spread_gets_a_notice():
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 5))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with anabranch.spread(model, optimizer, "averaging", every=2, store=dist.HashStore()):
+        model[1] = torch.nn.Linear(3, 2)
+        model(torch.ones(3)).sum().backward()
+        with pytest.warns(Notice, match="parameter 1.weight after spread"):
+            optimizer.step()
+
+
 @pytest.mark.parametrize("drifts", [False, True])
 def test_rates_that_drift_get_a_notice_and_unequal_initial_rates_do_not(drifts, recwarn):
     def run(site, options):

@@ -154,6 +154,7 @@ def test_command_that_fails_on_a_part_shows_its_error(start):
         ("spread(model.parameters(), optimizer)", "Pass a torch.nn.Module"),
         ("spread(model, optimizer)(torch.ones(2))", "does not wrap the model"),
         ("spread(model, optimizer).batches([1, 2])", "Pass steps to spread"),
+        ("replica = spread(model, optimizer); spread(model, optimizer)", "Call it once, before all epochs"),
         ("anabranch.prepare([1, 2])", "replica.prepare"),
     ],
 )
@@ -163,6 +164,18 @@ def test_slip_in_a_script_gets_its_remedy(lines, remedy, start):
         f"optimizer = torch.optim.SGD(model.parameters()); {lines}"
     )
     assert remedy in " ".join(start("check", "--", PYTHON, "-c", script).finish(1).split())
+
+
+def test_loop_with_an_unknown_optimizer_does_not_pass(check):
+    script = (
+        "import anabranch, torch; model = torch.nn.Linear(2, 2); "
+        "known, other = (torch.optim.SGD([each], 0.1) for each in model.parameters()); "
+        "loader = anabranch.spread(model, known).prepare(torch.utils.data.DataLoader(torch.rand(80, 2), 8))\n"
+        "for x in loader: model.zero_grad(); model(x).mean().backward(); known.step(); other.step()"
+    )
+    report = check(PYTHON, "-c", script)
+    assert report.verdict == "unchecked"
+    assert "Another optimizer (SGD)" in report.cause
 
 
 def test_host_stops_with_a_finding_unless_it_is_told_to_go_on(start):

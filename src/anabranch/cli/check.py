@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from anabranch.cli.command_split import check_dashes, split_command
+from anabranch.cli.launcher_arguments import parse_launcher
 from anabranch.launcher.check import CheckFailed, describe_result, run_check
 from anabranch.launcher.command import check_command
 from anabranch.planning.checked_job import predict_job
@@ -13,7 +13,7 @@ from anabranch.planning.homes import parse_rate
 from anabranch.simulation.cluster import Link
 from anabranch.simulation.cluster.units import parse_link_option
 from anabranch.utils.check_report import CheckReport
-from anabranch.utils.command_options import parse_plain_options, plain_option
+from anabranch.utils.command_options import plain_option
 from anabranch.utils.formatting import format_bit_rate, format_long_duration, wrap_lines
 from anabranch.utils.output import get_terminal_width, print_lines
 
@@ -43,9 +43,7 @@ class CheckOptions:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch check` with the command-line `arguments`, and return the exit code."""
-    flags, command = split_command(arguments)
-    check_dashes(arguments, "anabranch check")
-    options = parse_plain_options(CheckOptions, flags, "anabranch check", DESCRIPTION)
+    options, command = parse_launcher(CheckOptions, arguments, "anabranch check", DESCRIPTION)
     links = _choose_links(options)
     check_command(command, "anabranch check")
     try:

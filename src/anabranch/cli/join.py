@@ -11,6 +11,7 @@ from anabranch.cli.command_split import check_dashes, has_command, split_command
 from anabranch.errors import UsageError
 from anabranch.launcher.join import (
     JoinOptions,
+    is_token,
     join_job,
     join_offered_job,
     keep_token,
@@ -48,6 +49,8 @@ def main(arguments: Sequence[str]) -> int:
     others = arguments[1:] if has_token else arguments
     if not has_token and "--help" not in split_command(others)[0]:
         raise UsageError("`anabranch join` needs the token or its file first, as in: anabranch join west.token")
+    if has_token and not is_token(arguments[0]) and any(map(is_token, others[:1])):
+        raise UsageError("The token must come first, and already holds the site's name. Remove the word before it.")
     if has_command("join", arguments):
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)

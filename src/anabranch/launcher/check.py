@@ -15,6 +15,7 @@ from anabranch.utils.hosted_site import HostedSite
 _REMEDIES = {
     "EOF when reading a line": "The check cannot answer a program's questions. Pass the answers as its arguments.",
     "'Spread' object is not callable": "spread does not wrap the model. Name its result replica, and call the model.",
+    "name 'replica' is not defined": "Write replica = anabranch.spread(model, optimizer) before that line.",
     "name 'anabranch' is not defined": "Add the line `import anabranch` to the script.",
 }
 _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}

@@ -312,9 +312,10 @@ class _Host:
         if sites < 2:
             return
         say(
-            f"Trying {sites} sites on this machine, with {format_count(_share_cores(sites), 'core')} each. The further "
-            f"sites write to logs such as {self._get_log('site2')}. A Trainer, Lightning and `anabranch train` get "
-            "output folders that end in the site's name. All sites share any other file that the command writes."
+            f"Trying {sites} sites on this machine, with {format_count(_share_cores(sites), 'core')} each. Other "
+            f"machines cannot join. The further sites write to logs such as {self._get_log('site2')}. A Trainer, "
+            "Lightning and `anabranch train` get output folders that end in the site's name. All sites share any "
+            "other file that the command writes."
         )
 
     def _get_log(self, name: str) -> Path:

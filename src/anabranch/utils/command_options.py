@@ -95,6 +95,10 @@ class ArgumentError(UsageError):
     """An argument that the parser rejects: an unknown flag, a missing or invalid value, or a stray word."""
 
 
+class ForeignOption(ArgumentError):
+    """An unknown flag that resembles none of the command's."""
+
+
 class HelpRequest(Exception):
     """The signal that the arguments contain --help, with what the command line needs to print it.
 
@@ -138,6 +142,8 @@ class Word:
             return (
                 f"Repeat it for each, as in {self.flag} {shell_quote(self.value)} {self.flag} {shell_quote(self.text)}."
             )
+        if self.option.path[-1] in _ADDRESSES and self.text.isdecimal():
+            return f"Put a colon before the port: {self.flag} HOST:{self.text}"
         if str in self.option.members and self.value[-1:].isdecimal() and _UNIT.fullmatch(self.text):
             return f"Write the unit without a space: {self.flag} {self.value}{self.text}"
         return "Put a value with spaces in quotes." if str in self.option.members else ""
@@ -253,7 +259,8 @@ def check_arguments(
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
             if not closest and previous == "--strategy":
                 advice += f' If it belongs to the strategy, quote both, as in --strategy "NAME {typed} VALUE".'
-            raise ArgumentError(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
+            kind = ArgumentError if closest else ForeignOption
+            raise kind(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
         has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in SWITCH_VALUES)
         is_bare = known[flag].is_optional_switch and not (has_value and flag == f"--{known[flag].name}")
         if known[flag].is_switch or is_bare:

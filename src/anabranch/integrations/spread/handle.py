@@ -636,17 +636,21 @@ def _close_unfinished() -> None:
                 loop._rescue()
 
 
-def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object]) -> None:
-    """Close this thread's earlier loops with any of the `optimizers` or `places`, as a notebook's cell leaves them."""
+def list_abandoned(claims: Collection[object]) -> list[Spread]:
+    """Return this thread's unfinished loops that use any of the optimizers or places in `claims`."""
     with _loops_lock:
         loops = [each for each in _open_loops if each._owner == (os.getpid(), threading.current_thread())]
-    for loop in loops:
-        if not loop._finished and loop._claims & {*optimizers, *places}:
-            from anabranch.utils.status import announce  # Most loops print nothing.
+    return [loop for loop in loops if not loop._finished and loop._claims & {*claims}]
 
-            announce(f"An earlier call of spread was left at step {loop.steps:,} without finish(), and is now closed.")
-            with loop._undo, suppress(UsageError):  # The user may have converted its module meanwhile.
-                loop._rescue()
+
+def close_abandoned(optimizers: Sequence[Optimizer], places: Collection[object]) -> None:
+    """Close this thread's earlier loops with any of the `optimizers` or `places`, as a notebook's cell leaves them."""
+    for loop in list_abandoned([*optimizers, *places]):
+        from anabranch.utils.status import announce  # Most loops print nothing.
+
+        announce(f"An earlier call of spread was left at step {loop.steps:,} without finish(), and is now closed.")
+        with loop._undo, suppress(UsageError):  # The user may have converted its module meanwhile.
+            loop._rescue()
 
 
 def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Site | None") -> None:
@@ -669,9 +673,9 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             device = runners[0].flat.parameters[0].device
             site.generators.separate(device, setup.optimizers, has_restored_torch=has_resumed)
         if site:
-            from anabranch.integrations.spread.other_optimizers import watching_other_optimizers
+            from anabranch.integrations.spread.unshared import watching_unshared
 
-            replica._undo.enter_context(watching_other_optimizers([*setup.module.parameters()], setup.optimizers))
+            replica._undo.enter_context(watching_unshared(setup.module, setup.optimizers))
         if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()

@@ -13,8 +13,8 @@ from torch import nn
 from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
-from anabranch.integrations.spread.handle import Spread, call_at_end
-from anabranch.integrations.spread.wrappers import find_ddp_group
+from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned
+from anabranch.integrations.spread.wrappers import find_ddp_group, unwrap_optimizers
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
@@ -40,6 +40,10 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     optimizer = options.pop("optimizer")
     strategy = options.pop("strategy", DEFAULT_STRATEGY)
     _check_ranks(module, options)
+    if not process.is_joining and list_abandoned(unwrap_optimizers(optimizer)):  # The sites would wait for each other.
+        raise UsageError(
+            "The program calls spread again for the same optimizer, before finish(). Call it once, before all epochs."
+        )
     may_resume = options.get("out") is not None
     completing = joining(strategy, options, may_resume=may_resume)
     with nullcontext((strategy, options)) if process.is_joining else completing as (strategy, options):

@@ -1,4 +1,4 @@
-"""The detection of an optimizer that steps a site's parameters, although `spread` does not know it."""
+"""The detection of optimizers and parameters that a site uses, although `spread` does not know them."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,14 +9,27 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from anabranch.utils.check_report import CheckReport
+from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import is_dtensor
+
+
+def _report(finding: str) -> None:
+    if is_checked():  # The gradients of the known parameters could be equal, and yet the result would differ.
+        from anabranch.integrations.checking.course import end_check
+
+        end_check(CheckReport("unchecked", finding))
+    notice(finding)
 
 
 class _Watch:
-    """The watch over `parameters`. An optimizer that calls one of the `known`, or is called by one, is not foreign."""
+    """The watch over a `module`. An optimizer that calls one of the `known`, or is called by one, is not foreign."""
 
-    def __init__(self, parameters: Sequence[nn.Parameter], known: Sequence[Optimizer]) -> None:
-        self._parameters = {id(p) for p in parameters}
+    def __init__(self, module: nn.Module, known: Sequence[Optimizer]) -> None:
+        self._module = module
+        self._parameters = {id(p): p for p in module.parameters()}
+        self._compares_parameters = not any(map(is_dtensor, self._parameters.values()))  # FSDP exchanges its own.
         self._known = known
         self._checked = WeakSet[Optimizer]()
         self._running = WeakSet[Optimizer]()
@@ -26,18 +39,30 @@ class _Watch:
         if optimizer in self._known:
             self._is_in_known_step = True
             self._running.clear()
+            if self._compares_parameters:
+                self._compares_parameters = False  # A walk over the module is too slow for every step.
+                self._report_new_parameter()
         elif optimizer not in self._checked:
             self._checked.add(optimizer)
             is_relevant = any(id(p) in self._parameters for group in optimizer.param_groups for p in group["params"])
             if is_relevant and not self._is_in_known_step:
                 self._running.add(optimizer)
 
+    def _report_new_parameter(self) -> None:
+        for name, parameter in self._module.named_parameters():
+            if id(parameter) not in self._parameters and parameter.is_leaf and parameter.grad is not None:
+                _report(
+                    f"The module has got its parameter {name} after spread was called, so the sites do not share it. "
+                    "Build the whole model before you create the optimizer and call spread."
+                )
+                return
+
     def end_step(self, optimizer: Optimizer) -> None:
         if optimizer in self._known:
             self._is_in_known_step = False
         elif optimizer in self._running:
             self._running.discard(optimizer)
-            notice(
+            _report(
                 f"Another optimizer ({type(optimizer).__name__}) steps the module's parameters. The sites neither "
                 "count its steps nor exchange after them. Create all optimizers first, and pass them to spread as a "
                 "list."
@@ -64,10 +89,10 @@ def _install_hooks() -> None:
 
 
 @contextmanager
-def watching_other_optimizers(parameters: Sequence[nn.Parameter], known: Sequence[Optimizer]) -> Iterator[None]:
-    """Give a notice for each optimizer, other than the `known`, that steps any of the `parameters`."""
+def watching_unshared(module: nn.Module, known: Sequence[Optimizer]) -> Iterator[None]:
+    """Report any optimizer but the `known` that steps the `module`, and a parameter that is new."""
     _install_hooks()
-    _watches.append(watch := _Watch(parameters, known))
+    _watches.append(watch := _Watch(module, known))
     try:
         yield
     finally:

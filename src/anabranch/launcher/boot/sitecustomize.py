@@ -29,11 +29,13 @@ def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
         problem = "lacks Anabranch"
     if problem:
         _leave_receipt(hosted, "refused")
-        print(
-            f"anabranch: The command's Python {problem}, but needs the launcher's release. Run:\n"
-            f"  {sys.executable} -m pip install anabranch=={hosted['version']}",
-            file=sys.stderr,
+        message = (
+            f"The command's Python {problem}, but needs the launcher's release. Run:\n"
+            f"  {sys.executable} -m pip install anabranch=={hosted['version']}"
         )
+        if (path := getattr(sys.modules.get("anabranch"), "__file__", None) or "").endswith("anabranch.py"):
+            message = f"{path} hides the package of that name. Rename the file."
+        print(f"anabranch: {message}", file=sys.stderr)
         raise SystemExit(2)
     from anabranch.launcher.hooks import patch_module
 
