@@ -151,7 +151,7 @@ def test_command_that_fails_on_a_part_shows_its_error(start):
     [
         ("input()", "cannot answer a program's questions"),
         ("spread(model)", "Write: spread(model, optimizer)"),
-        ("spread(model.parameters(), optimizer)", "Pass a torch.nn.Module"),
+        ("spread(optimizer, model)", "Pass a torch.nn.Module"),
         ("spread(model, optimizer)(torch.ones(2))", "does not wrap the model"),
         ("spread(model, optimizer).batches([1, 2])", "Pass steps to spread"),
         ("replica = spread(model, optimizer); spread(model, optimizer)", "Call it once, before all epochs"),

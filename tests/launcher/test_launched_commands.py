@@ -90,7 +90,8 @@ def fail(tmp_path, monkeypatch, capsys):
         ("check --upload 2,5Mbit/s -- sh", "Write a decimal point"),
         ("host anabranch3.cut", "use `anabranch join`."),
         ("check anabranch3.cut", "use `anabranch join`."),
-        ("join site2 anabranch3.cut", "Remove the word before it"),
+        ("join site2 anabranch3.cut", "Remove the words between them"),
+        ("join anabranch join anabranch3.cut", "Remove the words between them"),
         ("host --epochs 5 -- sh", "Those of your program belong after its name"),
         ("host --address hub 29400 -- sh", "--address HOST:29400"),
         ("host --address hub:99999 -- sh", "a port from 1 to 65535"),
@@ -104,6 +105,10 @@ def test_mistake_is_named_with_its_remedy(arguments, message, fail):
 def test_script_that_is_no_program_gets_its_interpreter(fail, tmp_path):
     (tmp_path / "train.sh").write_text("python train.py")
     assert "anabranch host -- sh train.sh" in fail("host", "--", "train.sh")
+
+
+def test_quoted_command_is_not_taken_for_a_script(fail):
+    assert "Remove the quotes" in fail("check", "--", "python train.py")
 
 
 def test_file_in_place_of_a_module_is_refused(fail, tmp_path):

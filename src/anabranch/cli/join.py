@@ -49,8 +49,8 @@ def main(arguments: Sequence[str]) -> int:
     others = arguments[1:] if has_token else arguments
     if not has_token and "--help" not in split_command(others)[0]:
         raise UsageError("`anabranch join` needs the token or its file first, as in: anabranch join west.token")
-    if has_token and not is_token(arguments[0]) and any(map(is_token, others[:1])):
-        raise UsageError("The token must come first, and already holds the site's name. Remove the word before it.")
+    if has_token and not is_token(arguments[0]) and any(map(is_token, takewhile(_is_positional, others))):
+        raise UsageError("The token must directly follow `anabranch join`. Remove the words between them.")
     if has_command("join", arguments):
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
@@ -65,6 +65,10 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)
     restart = ["--overwrite"] if options.new else []
     return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
+
+
+def _is_positional(word: str) -> bool:
+    return not word.startswith("-")
 
 
 def _find_command(arguments: Sequence[str]) -> Sequence[str]:

@@ -84,7 +84,9 @@ def check_command(words: Sequence[str], usage: str) -> None:
     if shutil.which(words[0]):
         _check_script(words, usage)
         return
-    if words[0].endswith(".py"):
+    if " " in words[0] and not os.path.isfile(words[0]):  # noqa: PTH113 - it never raises
+        remedy = "Remove the quotes around the command."
+    elif words[0].endswith(".py"):
         remedy = f"Write: {usage} -- python {format_command(words)}"
     elif words[0].endswith(".ipynb"):
         remedy = "Export the notebook as a script, with `jupyter nbconvert --to script`, and run that with python."
@@ -92,8 +94,6 @@ def check_command(words: Sequence[str], usage: str) -> None:
         remedy = f"It is a file, so name its interpreter, as in: {usage} -- sh {format_command(words)}"
     elif words[0] == "train":
         remedy = f"Write: {usage} -- anabranch {format_command(words)}"
-    elif " " in words[0]:
-        remedy = "Remove the quotes around the command."
     elif "=" in words[0]:
         remedy = "Set environment variables before `anabranch`."
     elif words[0] in ("cd", "source", "export"):

@@ -14,7 +14,7 @@ from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
 from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned
-from anabranch.integrations.spread.wrappers import find_ddp_group, unwrap_optimizers
+from anabranch.integrations.spread.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
@@ -39,6 +39,7 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     module = options.pop("module")
     optimizer = options.pop("optimizer")
     strategy = options.pop("strategy", DEFAULT_STRATEGY)
+    check_module(module)
     _check_ranks(module, options)
     if not process.is_joining and list_abandoned(unwrap_optimizers(optimizer)):  # The sites would wait for each other.
         raise UsageError(

@@ -249,12 +249,12 @@ def spread(
             fixed_sites = None if start_sites or split_batches else min_sites
             strategy = choose_site_strategy(store, fixed_sites, deadline, options)
         resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch, _PARAMETERS)
+        check_module(module)
         optimizers = unwrap_optimizers(optimizer)
         check_examples(examples, resolved_strategy, splits=bool(split_batches))
         check_split(split_batches, examples_per_step, loss_reduction, max_share)
         if store is not None:
             check_optimizers(optimizers, resolved_strategy, has_sites=True)
-        check_module(module)
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
         sizes = [len(group) for group in group_parameters(module, optimizers)]
