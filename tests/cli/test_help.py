@@ -86,13 +86,15 @@ class Parsed(BaseException):
 
 
 @pytest.mark.parametrize("text", [OVERVIEW, *SUMMARIES.values()], ids=["overview", *SUMMARIES])
-def test_examples_in_short_help_parse(text, monkeypatch):
+def test_examples_in_short_help_parse(text, monkeypatch, tmp_path):
     def parse_and_stop(*args: Any, parse: Any = tyro.cli, **kwargs: Any) -> None:
         raise Parsed(parse(*args, **kwargs))
 
     def stop(*_: Any, **__: Any) -> None:
         raise Parsed
 
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
     monkeypatch.setattr(tyro, "cli", parse_and_stop)
     monkeypatch.setattr("anabranch.cli.host.host_job", stop)
     monkeypatch.setattr("anabranch.cli.join.join_job", stop)
