@@ -202,7 +202,7 @@ def parsed(name: str, *words: str) -> Any:
 
     owner, parser = tyro, "cli"
     if name in WITHOUT_TYRO:
-        owner, parser = importlib.import_module(f"anabranch.cli.{name}"), "parse_plain_options"
+        owner, parser = importlib.import_module("anabranch.cli.launcher_arguments"), "parse_plain_options"
     parse = getattr(owner, parser)
 
     def stop(*args: Any, **kwargs: Any) -> None:
