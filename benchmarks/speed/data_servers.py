@@ -81,9 +81,9 @@ def run_rank(file: Path, arguments: list[str]) -> int:
     epochs: list[tuple[float, float]] = []
     batches = Shard.batches
 
-    def timed_batches(shard: Shard, epoch: int) -> Iterator[Batch]:
+    def timed_batches(shard: Shard, epoch: int, start: int = 0) -> Iterator[Batch]:
         began, waited = time.perf_counter(), 0.0
-        iterator = batches(shard, epoch)
+        iterator = batches(shard, epoch, start)
         while True:
             requested_at = time.perf_counter()
             batch = next(iterator, None)
