@@ -34,11 +34,11 @@ class Measured(NamedTuple):
 
 
 JOBS = {
-    "LoRA, 20 Mbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 8, [1.85] * 2, 20, 100, 275.3, (3.532, 3.526)),
-    "LoRA, 1 Gbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 8, [1.9] * 2, 1000, 1, 268.0, (3.532, 3.526)),
-    "Muon, two": Measured(SPLIT_MODEL, "muon", 160, 48, 24, [0.281] * 2, 20, 100, 55.4, (1.376, 1.346)),
-    "AdamW, two": Measured(SPLIT_MODEL, "adamw", 160, 48, 48, [0.48] * 2, 20, 100, 48.3, (1.862, 1.831)),
-    "paced, two unequal": Measured(SMALL_MODEL, "muon", 240, 48, 24, [1.02, 2.04], 0.93, 100, 340.0, (1.651, 1.632)),
+    "LoRA, 20 Mbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 16, [3.05] * 2, 20, 100, 244.2, (3.527, 3.506)),
+    "LoRA, 1 Gbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 16, [3.05] * 2, 1000, 1, 226.5, (3.528, 3.506)),
+    "Muon, two": Measured(SPLIT_MODEL, "muon", 160, 48, 24, [0.136] * 2, 20, 100, 27.5, (1.378, 1.345)),
+    "AdamW, two": Measured(SPLIT_MODEL, "adamw", 160, 48, 48, [0.228] * 2, 20, 100, 23.4, (1.925, 1.831)),
+    "paced, two unequal": Measured(SMALL_MODEL, "muon", 240, 48, 24, [1.02, 2.04], 0.93, 100, 344.0, (1.655, 1.630)),
     "paced, four": Measured(SMALL_MODEL, "muon", 240, 48, 12, [0.53] * 4, 0.93, 100, 139.0, (1.725, 1.632)),
     "paced, eight": Measured(SMALL_MODEL, "muon", 240, 48, 6, [0.285] * 8, 0.93, 100, 92.0, (1.871, 1.632)),
     "paced, eight, exact": Measured(SMALL_MODEL, "muon", 160, 48, 6, [0.57] * 8, 20, 40, 127.5, (1.750, 1.736)),
