@@ -1,8 +1,8 @@
-"""Compare the test loss of two sites that split their batches with that of one site, for seven recipes.
+"""Compare the test loss of two sites that split their batches with that of one site, for eight recipes.
 
     python benchmarks/sites/split_recipes.py    # 12 minutes; needs MNIST in ANABRANCH_DATA
 
-Six recipes train a small transformer for 300 steps, and one a convolutional network with batch norm. Each runs on one
+Seven recipes train a small transformer for 300 steps, and one a convolutional network with batch norm. Each runs on one
 site, on two simulated workers that average every fourth step, and on two real sites on loopback. Those have the
 settings that `auto` chooses in `time_to_loss.py`, since their own steps are too short to gain time. The figures are
 medians over the seeds, each of which is compared with itself.
