@@ -380,6 +380,31 @@ def joining_site():
     return {"rounds": rounds, "hashes": hash_tensors(model.parameters()), "device": model.weight.device.type}
 
 
+def early_site():
+    """Run as the site RANK of exact steps that leave during the backward pass if EARLY is set, and otherwise after it."""
+    from anabranch.integrations.spread import exact
+
+    dtype, strategy, scale = json.loads(os.environ["CASE"])
+    if not os.environ["EARLY"]:
+        exact.can_send_early = lambda *_: False
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(8))).to("cuda", getattr(torch, dtype))
+    optimizer, size = torch.optim.SGD(model.parameters(), 0.1), 4 * 8 * 256**2
+    scaler, steps = torch.amp.GradScaler("cuda", scale or 1, enabled=bool(scale)), []
+    job = {"join": os.environ["COORDINATOR"], "token": os.environ["TOKEN"], "start_sites": 2, "split_batches": True}
+    with anabranch.spread(model, optimizer, strategy, steps=5, **job) as replica:
+        for x in replica.batches(torch.utils.data.DataLoader(torch.randn(10, 256), 2)):
+            optimizer.zero_grad()
+            loss = scaler.scale((model(x.to("cuda", model[0].weight.dtype)).float() - 1).square().mean())
+            take_counts(size)
+            loss.backward()
+            backward = take_counts(size)
+            scaler.step(optimizer)
+            scaler.update()
+            steps.append(backward | {"peak": max(backward["peak"], take_counts(size)["peak"])})
+    return {"steps": steps, "hashes": hash_tensors(model.parameters())}
+
+
 def fit_sharded(shape, length, **options):
     ids = torch.randint(256, (700, length), generator=torch.Generator().manual_seed(0)).numpy()
     sharding = {"backend": "torch", "model_parallel": 2, "parallelism": "fsdp", "device": "cuda", "progress": False}
@@ -427,7 +452,7 @@ def unequal_rounds():
                 take_counts(1)
                 model(x).mean().backward()
                 optimizer.step()
-            staged = sum(size for line, size in hostcuda.copied.items() if "site_mean" in str(line))
+            staged = sum(size for line, size in hostcuda.copied.items() if "mean_parts" in str(line))
             counts.append({"copies": staged / (4 * layers * width**2), "waits": take_counts(1)["waits"]})
     return counts
 
@@ -440,8 +465,8 @@ def shared_gpu():
 
 
 def main(folder, names):
-    if names == ["joining_site"]:  # It is started on its own.
-        (folder / f"site-{RANK}.json").write_text(json.dumps(joining_site()))
+    if names in (["joining_site"], ["early_site"]):  # These are started on their own.
+        (folder / f"site-{RANK}.json").write_text(json.dumps(globals()[names[0]]()))
         return
     torch.cuda.set_device(RANK)
     dist.init_process_group("cpu:gloo,cuda:nccl")

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from site_threads import Coordinator
+from site_threads import Coordinator, RelayCoordinator
 from time_limits import scale_timeout
 
 from anabranch.cli.main import main
@@ -235,6 +235,27 @@ def test_job_on_gpus_loses_a_site_and_gains_one(tmp_path):
     stayed, joined = (json.loads((tmp_path / f"site-{number}.json").read_text()) for number in (0, 2))
     assert stayed["rounds"] == [["0", "1"], ["0"], ["0", "2"]]
     assert (joined["hashes"], joined["device"]) == (stayed["hashes"], "cuda")
+
+
+@pytest.mark.parametrize("case", [("float32", "allreduce --compress int8", 1000), ("bfloat16", "allreduce", 0)])
+def test_buckets_leave_a_gpu_during_the_backward_pass_without_waits_or_memory(case, tmp_path):
+    def train(is_early):
+        relay, sites = RelayCoordinator(tmp_path), []
+        for number in map(str, range(2)):
+            command = ["timeout", str(scale_timeout(200)), f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py"]
+            job = {"COORDINATOR": relay.address, "TOKEN": relay.invite(number)["token"], "CASE": json.dumps(case)}
+            environment = make_environment(RANK=number, EARLY="1" * is_early, **job)
+            sites.append(subprocess.Popen([*command, tmp_path, "early_site"], env=environment))
+        assert [site.wait() for site in sites] == [0, 0]
+        relay.stop()
+        return json.loads((tmp_path / "site-0.json").read_text())
+
+    early, late = train(is_early=True), train(is_early=False)
+    assert early["hashes"] == late["hashes"]
+    for sent, kept in zip(early["steps"][2:], late["steps"][2:], strict=True):
+        assert sent["copied"] - kept["copied"] == pytest.approx(1 if case[0] == "float32" else 0.5, abs=0.01)
+        assert sent["waits"] <= kept["waits"]
+        assert sent["peak"] <= kept["peak"] + 0.001  # The scale takes one block.
 
 
 def test_planned_memory_covers_the_allocators_peak_without_much_excess(tmp_path):

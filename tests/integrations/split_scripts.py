@@ -23,6 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import anabranch
+from anabranch.sites.protocol.exchange import Exchanger
 
 EPOCHS, BATCH, KILL_STEP, VOCABULARY = 4, 6, 9, 48
 TOKENS = list(range(2, 42))  # The last batch of an epoch is short.
@@ -200,12 +201,25 @@ FRAMEWORKS = {
 VARIANTS = {"unequal": run_unequal_trainers, "pytorch_lightning": partial(run_lightning, package="pytorch_lightning")}
 
 
+def record_ballots():
+    """Return a list that gets, for each round, whether it has begun during the backward pass and was not repeated."""
+    are_early, note_commit = [], Exchanger.note_commit
+
+    def note(self, job, ballot):
+        are_early.append(ballot.is_early and not ballot.is_repeated)
+        note_commit(self, job, ballot)
+
+    Exchanger.note_commit = note
+    return are_early
+
+
 def main(name, **site):
+    are_early = record_ballots()
     torch.manual_seed(0)
     strategy = "averaging --every 1" if TEST == "exact" else "auto --delay 1" if METHOD == "local" else "allreduce"
     model, steps, logs = (FRAMEWORKS | VARIANTS)[FRAMEWORK](name, {"strategy": strategy, "split_batches": True, **site})
     if os.environ.get("RANK", "0") == "0":
-        torch.save({"steps": steps, "logs": logs, "weights": model.state_dict()}, f"{name}.pt")
+        torch.save({"steps": steps, "logs": logs, "early": sum(are_early), "weights": model.state_dict()}, f"{name}.pt")
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from anabranch.errors import DivergedError, StorageError, UsageError
 from anabranch.integrations.spread import autosave, directory
 from anabranch.sites import system
 from anabranch.sites.protocol import transfer
-from anabranch.strategies.multisite import site_mean
+from anabranch.strategies.multisite import gradient_exchange
 
 pytestmark = pytest.mark.slow
 ignore_notices = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -311,8 +311,9 @@ def test_lack_of_memory_in_an_exchange_is_raised_as_itself_after_saving(relay, t
         if replica.steps == 3:
             failing.append(replica._runners[0]._loop.gradients.gather().data_ptr())
 
-    failing, real_gather = [], site_mean._gather
-    monkeypatch.setattr(site_mean, "_gather", gather)
+    failing, real_gather = [], gradient_exchange.gather_slices
+    monkeypatch.setattr(gradient_exchange, "gather_slices", gather)
+    monkeypatch.setattr("anabranch.integrations.spread.exact.can_send_early", lambda *_: False)
     east, west = start_in_turn(relay, {"start_sites": 2}, {"on_batch": watch, "out": tmp_path / "out"})
     with pytest.raises(RuntimeError, match="memory"):
         west.result(scale_timeout(30))

@@ -111,6 +111,7 @@ def test_trainer_that_joins_late_with_another_accumulation_gives_the_weights_of_
 def test_adamw_with_the_mean_gradient_gives_the_weights_and_logs_of_a_lone_site(sites, launch, tmp_path):
     east, _, alone = read_results([launch("gradients", *site, sites) for site in sites.items()], tmp_path)
     torch.testing.assert_close(east["weights"], alone["weights"])
+    assert east["early"] > east["steps"] / 2 if set(sites.values()) == {1} else not east["early"]
     assert east["logs"] == pytest.approx(alone["logs"], rel=1e-5)
 
 

@@ -134,6 +134,12 @@ class Process:
     def make_event(self):
         return Event(self)
 
+    def keep_threads(self):
+        pass
+
+    def release_threads(self):
+        pass
+
     def start(self, function):
         future = Future()
 

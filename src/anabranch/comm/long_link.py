@@ -117,6 +117,7 @@ class LongLink(ABC):
     """
 
     has_long_link = True  # so that a `BucketedMean` can use it in place of a communicator
+    can_poll = False  # whether it costs nothing to ask if a request is done
 
     def __init__(self, rank: int, size: int, connections: int, round_trip: float, meter: LinkMeter) -> None:
         self.rank, self.size, self.connections, self.round_trip = rank, size, connections, round_trip

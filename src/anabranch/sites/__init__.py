@@ -68,6 +68,8 @@ if TYPE_CHECKING:
     from anabranch.sites.monitoring.job_log import JobLog
     from anabranch.sites.monitoring.progress import ProgressMeter
     from anabranch.sites.processes import SiteProcesses
+    from anabranch.sites.protocol.attachments import Attachment
+    from anabranch.sites.protocol.exchange import EarlyExchange
     from anabranch.sites.protocol.layout import Layout
     from anabranch.sites.protocol.lobby import DefinedJob, Lobby
     from anabranch.sites.protocol.mesh import Mesh, Route
@@ -82,7 +84,7 @@ if TYPE_CHECKING:
         find_coordinator,
     )
     from anabranch.sites.transport.addresses import DEFAULT_PORT, check_address, listen
-    from anabranch.sites.transport.base import SITE_CONNECTIONS
+    from anabranch.sites.transport.base import SITE_CONNECTIONS, LinkError
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
     from anabranch.sites.transport.relay.files import FileChanged, SharedFiles, fetch_files, fetch_offer
@@ -133,16 +135,19 @@ __all__ = [
     "SURE",
     "UNKNOWN_MODEL",
     "Arrival",
+    "Attachment",
     "Commit",
     "Coordinator",
     "DefinedJob",
     "DialError",
+    "EarlyExchange",
     "FileChanged",
     "Hooks",
     "JobDefinition",
     "JobLog",
     "KeyFolder",
     "Layout",
+    "LinkError",
     "Lobby",
     "Mean",
     "Membership",
@@ -234,7 +239,7 @@ export_lazily(
         "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",
-        "sites.transport.base": "SITE_CONNECTIONS",
+        "sites.transport.base": "SITE_CONNECTIONS LinkError",
         "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",
         "sites.log.pace": "describe_balance describe_shares",
@@ -246,6 +251,8 @@ export_lazily(
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",
+        "sites.protocol.attachments": "Attachment",
+        "sites.protocol.exchange": "EarlyExchange",
         "sites.protocol.layout": "Layout",
         "sites.protocol.lobby": "DefinedJob Lobby",
         "sites.protocol.mesh": "Mesh Route",

@@ -37,6 +37,7 @@ from anabranch.sites.monitoring.remarks import Remarks, list_dropped, list_rejec
 from anabranch.sites.monitoring.round_log import Record as Record
 from anabranch.sites.monitoring.round_log import RoundLog
 from anabranch.sites.processes import SiteProcesses
+from anabranch.sites.protocol.exchange import EarlyExchange
 from anabranch.sites.protocol.layout import Layout
 from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.polling import Answers
@@ -151,6 +152,7 @@ class Membership:
         is_left_out: Whether the site's update had no part in the last round, because it was not finite or too large.
         is_following: Whether the site has received a state, and applies the later rounds before it becomes a member.
         last: The last round that the site has applied.
+        attached: The rows [sites, n] of that round's attachments, by name.
         waited: Seconds that training has waited for other sites.
         progress: The meter through which training shows its loss and speed to those who watch the job.
         gain: The meter of the time that the sites save, if they divide each batch.
@@ -182,6 +184,7 @@ class Membership:
         self.is_left_out = False
         self.is_following = False
         self.last: Commit | None = None
+        self.attached: Mapping[str, Tensor] = {}
         self.waited = 0.0
         self._replay: Replay | None = None
         self._followed = position  # the last that a transfer has brought
@@ -427,6 +430,13 @@ class Membership:
         if self.processes.any(awaits_state or not is_member):
             self.enter(export)
 
+    def prepare_early(self, arrival: Arrival) -> EarlyExchange | None:
+        """Return an exchange for a gradient that is still being computed, or None if it must wait for `start_round`.
+
+        `arrival` needs only the fields from which the site's weight follows. The site must be a single process.
+        """
+        return None if self.has_left or self.is_following else self.protocol.prepare_early(arrival)
+
     def start_round(self, proposal: Proposal) -> Round:
         """Start a synchronization round with the other sites in a background thread, and return a handle to it.
 
@@ -454,6 +464,8 @@ class Membership:
         if replay := pending.replay:
             self._replay = None
             self.last = replay.commit
+            received = replay.parts[0][1] if replay.parts else {}
+            self.attached = {name: received[name] for name in pending.proposal.attachments if name in received}
             self.is_left_out = False
             self.protocol.transfer.use_message(Job(position=replay.position))
             self._followed = replay.position
@@ -477,6 +489,7 @@ class Membership:
             self.protocol.client.update_status(finished=True)
             self._members = [self.name]
             self.last = None
+            self.attached = {}
             weight = pending.proposal.arrival.weight
             self.is_left_out = not weight
             return pending.proposal.exchange(None, weight), weight
@@ -487,6 +500,7 @@ class Membership:
         self.progress.end_round(job.position.round)
         is_new_choice = last.choice and not (self.last and self.last.choice == last.choice)
         self.last = last
+        self.attached = outcome.attached
         self._is_late = False
         self.is_left_out = self.settings.site in list_rejected(last)
         members = [get_name(member) for member in last.weights]

@@ -1,10 +1,12 @@
 """The clock, threads and random IDs of the code for sites. The protocol's simulation replaces them."""
 
+import os
 import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 import torch
@@ -14,16 +16,21 @@ from anabranch.sites.log.job import make_token
 T = TypeVar("T")
 
 _LONGEST_TICK = 2.0
+_Inbox = SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]
 
 
 class System:
     """The real clock, threads and random IDs.
 
     Attributes:
-        thread_seconds: The processor time of the threads that have ended.
+        thread_seconds: The processor time of the calls that have ended.
     """
 
-    thread_seconds = 0.0
+    def __init__(self) -> None:
+        self.thread_seconds = 0.0
+        self._lock = threading.Lock()
+        self._idle = list[_Inbox]()  # one for each thread that waits for another call
+        self._keeper: int | None = None  # the process that keeps its threads. A fork has none of them.
 
     def now(self) -> float:
         """Return the seconds on a clock that never goes back."""
@@ -37,27 +44,55 @@ class System:
         """Return a flag for which threads can wait."""
         return threading.Event()
 
+    def keep_threads(self) -> None:
+        """Let each thread of `start` wait for a further call, until `release_threads`."""
+        self._keeper = os.getpid()
+
+    def release_threads(self) -> None:
+        """End the idle threads, and the others as soon as their calls return."""
+        with self._lock:
+            self._keeper = None
+            while self._idle:
+                self._idle.pop().put(None)
+
     def start(self, function: Callable[[], T]) -> Future[T]:
         """Call `function` in a thread that does not keep the process alive."""
         future = Future[T]()
-        work = [(function, future)]
+        with self._lock:
+            inbox = self._idle.pop() if self._idle and self._keeper == os.getpid() else None
+        if inbox is None:
+            inbox = SimpleQueue()
+            threading.Thread(target=self._serve, args=(inbox,), daemon=True, name="anabranch sites").start()
+        inbox.put((function, future))
+        return future
 
-        def run() -> None:
-            # No variable may refer to the future, because its error refers to this frame.
+    def _serve(self, inbox: _Inbox) -> None:
+        # No variable may refer to a future, because its error refers to this frame.
+        while (work := [inbox.get()]) and work[0]:
+            began = time.thread_time()
             try:
                 # After a fork, the first new thread that uses torch rebuilds its thread pool, and any other fails
                 # meanwhile. This call does that while it holds the GIL, so the threads take turns.
                 torch.get_num_threads()
                 with torch.no_grad():
-                    work[0][1].set_result(work[0][0]())
+                    results = [work[0][0]()]
             except BaseException as error:
                 _release_frames(error)
+                self._end_call(inbox, began)
                 work[0][1].set_exception(error)
+            else:
+                self._end_call(inbox, began)
+                work[0][1].set_result(results.pop())
             work.clear()
-            self.thread_seconds += time.thread_time()
 
-        threading.Thread(target=run, daemon=True, name="anabranch sites").start()
-        return future
+    def _end_call(self, inbox: _Inbox, began: float) -> None:
+        """Offer the thread of `inbox` for the next call, which may come as soon as this one has its result."""
+        with self._lock:
+            self.thread_seconds += time.thread_time() - began
+            if self._keeper is None:
+                inbox.put(None)
+            else:
+                self._idle.append(inbox)
 
     def wait(self, futures: Sequence[Future[Any]], seconds: float | None = None) -> None:
         """Wait until all `futures` are done, but no longer than `seconds`."""
@@ -108,7 +143,7 @@ class Workers:
         self._error: BaseException | None = None
 
     def start(self, function: Callable[[], T]) -> Future[T]:
-        """Call `function` in a new thread."""
+        """Call `function` in another thread."""
         future = self._system.start(function)
         self._running.append(future)
         future.add_done_callback(self._finish)

@@ -92,7 +92,7 @@ class BFloat16:
         return _align(2 * count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if _uses_numba(x):
+        if uses_numba(x):
             to_bfloat16(x.numpy(), error.numpy(), Memory(_view_bfloat16(message, len(x))).array)
         elif _has_values(x):
             _store(torch_codecs.to_bfloat16(error.add_(x)), message)
@@ -110,14 +110,14 @@ class Int8:
         return _align(4 * -(-count // BLOCK) + count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if _uses_numba(x):
+        if uses_numba(x):
             scales, levels = _split_int8_message(message, len(x))
             to_int8(x.numpy(), error.numpy(), scales.numpy(), levels.numpy())
         elif _has_values(x):
             _store(torch_codecs.to_int8(error.add_(x)), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        if _uses_numba(out):
+        if uses_numba(out):
             scales, levels = _split_int8_message(message, len(out))
             from_int8(scales.numpy(), levels.numpy(), out.numpy())
         elif _has_values(out):
@@ -135,13 +135,13 @@ class FewBits:
         return _align(4 * -(-count // GROUP) + -(-count * self.bits // 8))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        if _uses_numba(x):
+        if uses_numba(x):
             to_few_bits(error.add_(x).numpy(), self.bits, *self._split_message(message.zero_(), len(x)))
         elif _has_values(x):
             _store(torch_codecs.to_few_bits(error.add_(x), self.bits), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        if _uses_numba(out):
+        if uses_numba(out):
             from_few_bits(out.numpy(), self.bits, *self._split_message(message, len(out)))
         elif _has_values(out):
             torch_codecs.from_few_bits(message.to(out.device), self.bits, out)
@@ -170,7 +170,7 @@ class TopKCodec:
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         for region, residual, part in self._split_regions(x, error, message):
-            if _uses_numba(x):
+            if uses_numba(x):
                 indices, values = part.view(torch.uint16).view(2, -1).numpy()
                 to_top_k(region.numpy(), residual.numpy(), indices, values)
             else:
@@ -178,7 +178,7 @@ class TopKCodec:
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         for region, _, part in self._split_regions(out, out, message):
-            if _uses_numba(out):
+            if uses_numba(out):
                 indices, values = part.view(torch.uint16).view(2, -1).numpy()
                 from_top_k(indices, values, region.numpy())
             else:
@@ -201,7 +201,8 @@ class TopKCodec:
         return list(zip(regions, torch.split(error, REGION, -1), parts, strict=True))
 
 
-def _uses_numba(x: Tensor) -> bool:
+def uses_numba(x: Tensor) -> bool:
+    """Return whether the kernels can run on `x`."""
     return x.is_cpu and x.dim() == 1 and _has_numba()
 
 
@@ -220,7 +221,7 @@ def _store(content: Tensor, message: Tensor) -> None:
 
 def prepare_codec(codec: Codec, like: Tensor) -> Codec:
     """Compile the kernels of `codec` in advance for tensors with the device and dtype of `like`, and return it."""
-    if not _uses_numba(like):
+    if not uses_numba(like):
         return codec
     sample = torch.zeros(1, dtype=like.dtype, device=like.device)
     message = allocate_message(codec, sample)

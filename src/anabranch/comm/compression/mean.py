@@ -39,6 +39,11 @@ _NOTHING = torch.empty(0, device="cpu")
 _META_BYTES = torch.empty(2**60, dtype=torch.uint8, device="meta")
 
 
+def choose_bucket_length(length: int) -> int:
+    """Return the length of the buckets in which `BucketedMean` divides a tensor of that `length`, from its end."""
+    return BUCKET * min(max(length // (BUCKET * _MIN_BUCKETS), 1), _MAX_BLOCKS)
+
+
 class BucketedMean:
     """An allreduce that averages a flat tensor over all ranks in buckets, with optional compression.
 
@@ -60,12 +65,12 @@ class BucketedMean:
     ) -> None:
         self.error = torch.zeros_like(like) if codec else like.new_empty(0)
         codec = prepare_codec(codec, like) if codec else None
-        length = BUCKET * min(max(len(like) // (BUCKET * _MIN_BUCKETS), 1), _MAX_BLOCKS)
+        length = choose_bucket_length(len(like))
         is_coarse = like.is_meta and len(like) > length * _MAX_META_BUCKETS
         if is_coarse:
             length = len(like) // _MIN_BUCKETS
         ends = range(len(like), 0, -length)
-        self._buckets: Sequence[_Bucket | NativeBucket | device_bucket.DeviceBucket]
+        self._buckets: Sequence[ChunkedBucket | NativeBucket | device_bucket.DeviceBucket]
         if codec is None and uses_native_buckets(comm):
             self._buckets = [NativeBucket(comm, max(end - length, 0), end) for end in ends]
         elif codec and exchanges_directly(comm, like):
@@ -73,7 +78,7 @@ class BucketedMean:
 
             self._buckets = [DeviceBucket(comm, max(end - length, 0), end, codec) for end in ends]
         else:
-            kind = _MetaBucket if like.is_meta else _Bucket
+            kind = _MetaBucket if like.is_meta else ChunkedBucket
             kind = _BundledBucket if is_coarse and comm.size > 2 * _BUNDLES else kind
             self._buckets = [kind(comm, max(end - length, 0), end, codec) for end in ends]
         self._missing = [bucket.stop - bucket.start for bucket in self._buckets]
@@ -94,7 +99,7 @@ class BucketedMean:
         """Return a dictionary that receives the length and the message of each chunk of the mean, by its start."""
         messages = dict[int, tuple[int, Tensor]]()
         for bucket in self._buckets:
-            assert isinstance(bucket, _Bucket)
+            assert isinstance(bucket, ChunkedBucket)
             bucket.kept = messages
         return messages
 
@@ -183,7 +188,7 @@ class BucketedMean:
                 return
 
 
-class _Bucket:
+class ChunkedBucket:
     """One bucket of an allreduce: the slice `[start:stop]` of a flat tensor, and its messages in flight.
 
     Each block of the slice is split into one chunk per rank. A rank averages its own chunks, and one message holds all
@@ -252,6 +257,10 @@ class _Bucket:
             self._row_receives.wait()
             self._serve()
 
+    def has_means(self) -> bool:
+        """Return whether `wait_for_means` would not block, once this rank has done its share."""
+        return (self._mean_receives is None or self._mean_receives.done()) and RequestGroup(self._sending).done()
+
     def wait_for_means(self) -> None:
         """Wait for the averaged chunks from the other ranks, and decompress them into the tensor being averaged."""
         if self._mean_receives is not None:
@@ -312,7 +321,7 @@ class _Bucket:
         return [self._codec.size(chunk.stop - chunk.start, self._x.dtype) for chunk in self._chunks[rank]]
 
 
-class _MetaBucket(_Bucket):
+class _MetaBucket(ChunkedBucket):
     """A bucket of a meta tensor, which sends messages of the same sizes without visiting its blocks."""
 
     def _encode(self, values: Iterator[Tensor], rank: int) -> Tensor:  # noqa: ARG002

@@ -85,6 +85,18 @@ class Feed(ABC):
     def counts_items(self) -> bool:
         """Whether the job weights the present step by its items."""
 
+    @property
+    def may_complete_gradient(self) -> bool:
+        """Whether the present backward pass may give the site's gradient its final values."""
+        return True
+
+    def preview_count(self) -> tuple[float, float | None] | None:
+        """Return the items and terms that `begin_step` would now count, or None if it would keep those so far."""
+        return None
+
+    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:  # noqa: B027
+        """Note whether the step's gradient `is_compared` with that of its last backward pass, and `is_changed`."""
+
     def count_tokens(self, tokens: float, *, has_ranks: bool) -> None:
         """Let the site's next step count by the `tokens` of all its processes. A loop that `has_ranks` cannot."""
         if not 0 <= tokens < math.inf:

@@ -60,6 +60,8 @@ class LoopLosses:
         self._warn = warn
         self._part: StepPart | None = None
         self._divisor_per_example: float | None = None
+        self._is_compared = False  # whether the exchange will notice a change of the gradients, so that no norm need
+        self._has_cut_step = False  # whether the last step had a part of a batch, and has not named its tokens
         self.sum_scale = 1.0
         self.has_several = False
         self.accumulation = 0
@@ -99,7 +101,7 @@ class LoopLosses:
             self._items += part.items
             self._examples += part.examples
         yield
-        self._norm = measure_gradients(self._parameters)
+        self._norm = measure_gradients(self._parameters) if is_sum or not self._is_compared else None
 
     def _interpret(self, reduction: Reduction, examples: int) -> Reduction:
         """Return the `reduction` of a loss on that many `examples`, without whatever cannot be trusted."""
@@ -125,30 +127,40 @@ class LoopLosses:
         if not math.isclose(divisor, self._divisor_per_example, rel_tol=1e-3):
             self._remark = _DIVIDED
 
-    def end_passes(self, *, is_exact: bool, has_tokens: bool) -> Count | None:
-        """Complete the gradients of the step that now begins, and return what the site counts by, if that has changed.
+    @property
+    def is_sum(self) -> bool:
+        """Whether the step's losses so far are all sums over their examples."""
+        return bool(self._reductions) and all(map(is_plain_sum, self._reductions))
 
-        A loop that `has_tokens` has named that itself.
-        """
-        reductions = self._reductions
-        is_sum = bool(reductions) and all(map(is_plain_sum, reductions)) and not has_tokens
+    def count(self) -> Count | None:
+        """Return what the site counts by after the losses so far, or None if those do not change that."""
+        if self.is_sum or not len(self._reductions) == len(self._counts) == max(1, self._parts):
+            return None
+        terms = [each.terms for each in self._counts if each.terms is not None]
+        return Count(sum(each.items for each in self._counts), sum(terms) if len(terms) == len(self._counts) else None)
+
+    def end_passes(self, *, is_exact: bool, has_tokens: bool) -> None:
+        """Complete the gradients of the step that now begins. A loop that `has_tokens` has named its count itself."""
+        is_sum = self.is_sum and not has_tokens
         is_changed = (is_exact or is_sum) and not has_tokens and self._are_gradients_changed()
         if is_changed and is_exact:
             self._warn(_CLIPPING)
         if is_sum and self._items and (self._declared or not is_changed):
             self._multiply(self.sum_scale * self._examples / self._items)
-        count = None
-        if len(reductions) == len(self._counts) == max(1, self._parts) and not (has_tokens or is_sum):
-            terms = [each.terms for each in self._counts if each.terms is not None]
-            count = Count(
-                sum(each.items for each in self._counts), sum(terms) if len(terms) == len(reductions) else None
-            )
-            if self._weights.is_uneven and terms and (len(reductions) > 1 or self.has_several):
-                self._warn(_SEVERAL)
+        has_terms = not has_tokens and self.count() and any(each.terms is not None for each in self._counts)
+        if has_terms and self._weights.is_uneven and (len(self._reductions) > 1 or self.has_several):
+            self._warn(_SEVERAL)
         if self._remark and not has_tokens:
             self._warn(self._remark)
+        self._has_cut_step = bool(self._reductions) and not has_tokens
+        self._is_compared = False
         self._begin_step()
-        return count
+
+    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:
+        """Take the result of `Feed.note_comparison`. While the exchange compares the gradients, this takes no norms."""
+        self._is_compared = is_compared
+        if is_changed and self._has_cut_step:
+            self._warn(_CLIPPING)
 
     def _are_gradients_changed(self) -> bool:
         """Return whether anything but a `GradScaler` has changed the gradients since the last backward pass."""

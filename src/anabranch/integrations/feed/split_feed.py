@@ -101,6 +101,7 @@ class SplitFeed(Feed):
         self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
         self._has_stepped = False
+        self._is_on_trial = False  # whether a trainer's passes may be trials, as before it has counted its part
         self._first_microbatch = 1
         self._reported_count = 0
         self._reported_at = time.monotonic()
@@ -285,16 +286,29 @@ class SplitFeed(Feed):
         if self._counter:
             self._count_step(self._counter, overflow=overflow)
 
+    @property
+    def may_complete_gradient(self) -> bool:
+        if self._losses:  # The factor of a sum waits until the step.
+            return not self._losses.is_sum
+        return self.weights.is_last_microbatch and not self._is_on_trial
+
+    def preview_count(self) -> Count | None:
+        if self._has_tokens:
+            return None
+        return self._losses.count() if self._losses else self.weights.count()
+
+    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:
+        if self._losses:
+            self._losses.note_comparison(is_compared=is_compared, is_changed=is_changed)
+
     def _add_up(self, tokens: float) -> float:
         return self.processes.sum(tokens)[0]
 
     def _count_step(self, counter: ItemCounter, *, overflow: bool) -> None:
         is_exact = self._sites is None or self._sites.is_exact
-        count: Count | None = None
+        count = self.preview_count()
         if self._losses:
-            count = self._losses.end_passes(is_exact=is_exact, has_tokens=self._has_tokens)
-        elif not self._has_tokens:
-            count = self.weights.count()
+            self._losses.end_passes(is_exact=is_exact, has_tokens=self._has_tokens)
         if self._check:
             self._check.review()
         if not (is_exact or overflow or self.share.fraction == 1) and self._drop_undefined_gradient():
@@ -354,6 +368,7 @@ class SplitFeed(Feed):
 
     def prepare_part(self, part: StepPart, loader: PartLoader) -> None:
         """Make the comparison if it is due before `part`, which comes from `loader`. Collective."""
+        self._is_on_trial = True
         if self._check:
             with self._sites.membership.activity.doing("compares") if self._sites else nullcontext():
                 self._check.prepare(part, loader)
@@ -379,6 +394,7 @@ class SplitFeed(Feed):
 
     def count_part(self, part: StepPart) -> None:
         """Let the site's next step count by the items of `part` too, unless that is spare."""
+        self._is_on_trial = False
         self.share.is_spare = part.is_spare
         self.weights.begin_part(part)
         if self._counter:

@@ -123,6 +123,11 @@ class PartWeights:
         self._gradient_weight.set(1.0)
 
     @property
+    def is_last_microbatch(self) -> bool:
+        """Whether the part has no later microbatch than the present one."""
+        return len(self.weights) == len(self._part.microbatches)
+
+    @property
     def wants_loss(self) -> bool:
         """Whether `read` would use the loss of the present microbatch."""
         return self._unread is not None

@@ -1,7 +1,7 @@
 """The mean of the gradients of a user's loop, started during the backward pass.
 
 Until the optimizer steps, the gradients belong to the user, who may accumulate, clip or replace them. So this module
-guesses that a step will be like the previous one, and sends a copy of each gradient after as many backward passes as
+guesses that a step will be like the previous ones, and sends a copy of each gradient after as many backward passes as
 it had then. At the step, checksums show whether the copies were right. If any rank's were wrong, the gradients are
 sent again. The result is therefore always that of a mean at the step.
 """
@@ -20,9 +20,10 @@ from anabranch.comm.compression.pair_mean import make_overlapped_mean
 from anabranch.comm.tensors import compute_checksum, hash_on_device
 from anabranch.integrations.compat import get_inverse_scale
 from anabranch.integrations.spread.gradients import copy_gradient
+from anabranch.integrations.spread.pass_guess import PassGuess
 from anabranch.models.flat import FlatParameters, split_into_views
 
-_PAUSE = 16  # steps without a guess after a wrong one. It doubles if the next wrong one follows within as many guesses.
+_PAUSE = 16  # steps without a guess after a wrong one
 
 
 class EarlyMean:
@@ -48,14 +49,10 @@ class EarlyMean:
         self._mean = make_overlapped_mean(own_comm, self._copy)
         self._parts = split_into_views(self._copy, flat.parameters)
         self._spans = [slice(*ends) for ends in pairwise(accumulate((x.numel() for x in self._parts), initial=0))]
-        self._passes = [0] * len(self._parts)  # backward passes in a step
-        self._expected = [0] * len(self._parts)
+        self._guess = PassGuess(len(self._parts), _PAUSE)
         self._checksums: dict[int, Tensor] = {}  # of the copies that have been sent early in this step
         self._unsent = set(range(len(self._parts)))
         self._is_in_flight = False
-        self._pause = 0
-        self._skipped = 0
-        self._right_guesses = 0
         self.scaler: Any = None
 
     @contextmanager
@@ -79,9 +76,7 @@ class EarlyMean:
             self._send_rest()  # They travel while this rank checks the others.
             is_stale = is_stale or self._has_changed()
         if is_step:
-            self._expected = self._passes
-            self._passes = [0] * len(self._parts)
-            self._skipped = self._skipped + 1
+            self._guess.end_step()
         return bool(self._checksums), is_stale
 
     def resolve(self, *, any_sent: bool, is_valid: bool) -> None:
@@ -96,13 +91,9 @@ class EarlyMean:
         self._checksums = {}
         self._unsent = set(range(len(self._parts)))
         self._is_in_flight = is_valid
-        if is_valid:
-            self._right_guesses += 1
-            return
-        self._mean.finish()
-        self._pause = 2 * self._pause if self._pause and self._right_guesses < _PAUSE else _PAUSE
-        self._skipped = 0
-        self._right_guesses = 0
+        self._guess.judge(is_right=is_valid)
+        if not is_valid:
+            self._mean.finish()
 
     def average(self, gradient: Tensor) -> None:
         """Replace the flat `gradient` [P] by its mean over the ranks. Collective."""
@@ -114,12 +105,10 @@ class EarlyMean:
             gradient[span] = self._copy[span]
 
     def _on_gradient(self, index: int, _: Tensor) -> None:
-        self._passes[index] += 1
-        if self._passes[index] != self._expected[index] or self._skipped < self._pause:
+        if not self._guess.count(index) or self._guess.is_paused:
             return
         with self._guard():
-            # Buckets leave in order, so one with a parameter that gets no gradient would hold up all others.
-            unused = [] if self._checksums else [i for i, passes in enumerate(self._expected) if not passes]
+            unused = [] if self._checksums else self._guess.list_unused()
             for each in (*unused, index):
                 self._send(each, is_early=True)
 

@@ -2,20 +2,28 @@
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from enum import Enum, auto
 
 from torch import Tensor
 
 _MAX_REPEATS = 3
 
 
+class MeanState(Enum):
+    """What has become of the mean gradient that `average_gradients` gives a loop."""
+
+    NONE = auto()
+    GIVEN = auto()  # The loop has the mean, and has not stepped.
+    OUTDATED = auto()  # It has run another backward pass since.
+    OWED = auto()  # It has skipped an update that other sites have taken.
+
+
 class EarlyStep:
     """The record of such a step of the `parameters`. Its hooks last until `undo` closes.
 
     Attributes:
-        is_open: Whether the loop has the mean gradient, and no optimizer has stepped with it.
-        is_outdated: Whether the loop has also run another backward pass since.
-        is_owed: Whether it has skipped the update, although other sites have taken it.
-        repeats: How often it has done so.
+        state: That of its mean.
+        repeats: How often the loop has skipped an update that other sites have taken.
     """
 
     def __init__(self, parameters: Sequence[Tensor], undo: ExitStack) -> None:
@@ -26,9 +34,7 @@ class EarlyStep:
 
     def begin(self) -> None:
         """Note that the loop has just got the mean gradient."""
-        self.is_open = True
-        self.is_outdated = False
-        self.is_owed = False
+        self.state = MeanState.GIVEN
         for parameter in () if self._is_hooked else self._parameters:
             if parameter.requires_grad:
                 self._undo.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))  # type: ignore[no-untyped-call]
@@ -36,10 +42,22 @@ class EarlyStep:
 
     def end(self) -> None:
         """Note that the step has been taken or given up."""
-        self.is_open = False
-        self.is_outdated = False
-        self.is_owed = False
+        self.state = MeanState.NONE
         self.repeats = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the loop has got the mean, and no optimizer has stepped with it."""
+        return self.state in (MeanState.GIVEN, MeanState.OUTDATED)
+
+    def withdraw(self) -> None:
+        """Note that no step waits for the mean any more. An update that the loop owes stays owed."""
+        if self.is_open:
+            self.state = MeanState.NONE
+
+    def repeat(self) -> None:
+        """Note that the loop is about to get the mean that it owes again."""
+        self.state = MeanState.NONE
 
     @property
     def may_repeat(self) -> bool:
@@ -48,10 +66,9 @@ class EarlyStep:
 
     def postpone(self) -> None:
         """Note that the loop has skipped the update, and must take it with a later batch."""
-        self.is_open = False
-        self.is_outdated = False
-        self.is_owed = True
+        self.state = MeanState.OWED
         self.repeats += 1
 
     def _note_gradient(self, _: Tensor) -> None:
-        self.is_outdated = self.is_open
+        if self.state is MeanState.GIVEN:
+            self.state = MeanState.OUTDATED

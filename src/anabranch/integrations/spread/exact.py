@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from anabranch.errors import DivergedError, UsageError
 from anabranch.integrations.feed.loop_losses import measure_gradients
 from anabranch.integrations.spread.adapters import UserLoop
+from anabranch.integrations.spread.early_buckets import EarlyBuckets, can_send_early
 from anabranch.models.flat import FlatParameters
 from anabranch.optim.factories import step_needs_arguments, switches_weights
 from anabranch.optim.group_settings import Group, encode_settings, iter_differences
@@ -52,6 +53,7 @@ class LoopStepper:
         task: The strategy's present task.
         scaler: The loop's `GradScaler`, if it has one.
         is_spare: Whether the gradient of the next step must not count.
+        early: The sender of its gradients during the backward pass.
     """
 
     task: Task
@@ -76,12 +78,17 @@ class LoopStepper:
         self._has_reported = False
         self.scaler: Any = None
         self.is_spare = False
+        self.early = EarlyBuckets(sites, flat, self._is_collecting, lambda: self.scaler)
+        self._exact_hooks = ExitStack()
         self.needs_exact = needs_exact(optimizers)
         self.suits_exact = suits_exact(module, optimizers)
 
     @contextmanager
     def hooked(self, has_stepped: Callable[[], bool]) -> Iterator[None]:
-        """Refuse a backward pass once an optimizer `has_stepped` and others have not, since no round would follow."""
+        """Install the hooks of exact steps for the duration of the context.
+
+        They refuse a backward pass once an optimizer `has_stepped` and others have not, since no round would follow.
+        """
 
         def check(_: Tensor) -> None:
             if self._loop.updating and self._sites.is_exact and has_stepped():
@@ -92,9 +99,28 @@ class LoopStepper:
 
         with ExitStack() as stack:
             stack.callback(self.restore_settings)
+            stack.enter_context(self._exact_hooks)
+            if self._sites.is_exact:
+                self._hook_gradients()
             for parameter in self._flat.parameters if len(self._optimizers) > 1 and self._sites.is_exact else ():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(check))  # type: ignore[no-untyped-call]
             yield
+
+    def _hook_gradients(self) -> None:
+        flat = self._flat
+        # On a GPU, a lasting flat gradient would add to the peak of the forward pass.
+        if flat.weights.is_cpu and not (self._loop.in_place or flat.is_separate):
+            self._exact_hooks.enter_context(self._loop.gradients.capturing())
+        if can_send_early(self._sites, flat):
+            self._exact_hooks.enter_context(self.early.hooked())
+
+    def _is_collecting(self) -> bool:
+        return self._sites.is_exact and not (self._loop.updating or self._loop.finishing or self.is_spare)
+
+    def end_exact_steps(self) -> None:
+        """Remove the hooks and free the memory that local steps do not need."""
+        self._exact_hooks.close()
+        self._loop.gradients.release()
 
     # The step.
 
@@ -105,11 +131,20 @@ class LoopStepper:
         overflow = self._sites.membership.processes.any(loop.overflow and self._is_counted)
         unused = [index for index, is_used in enumerate(loop.used) if not is_used]
         settings = [*encode_settings(self._optimizers), self.scaler.get_scale() if self.scaler else 0.0]
-        self._gradient = loop.gradients.gather() if loop.in_place else loop.gradients.copy()
-        notes = StepNotes(unused, overflow, settings)
-        return Contribution(self._gradient, notes, self._is_counted and not overflow, checks_gradient=True)
+        overlap_seconds = self.early.end_passes()
+        is_lasting = loop.in_place or self._flat.weights.is_cpu
+        self._gradient = loop.gradients.gather() if is_lasting else loop.gradients.copy()
+        return Contribution(
+            self._gradient,
+            StepNotes(unused, overflow, settings),
+            self._is_counted and not overflow,
+            checks_gradient=True,
+            overlap_seconds=overlap_seconds,
+        )
 
     def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step:
+        membership = self._sites.membership
+        self.early.end_round(is_counted=self._is_counted and not (notes.overflow or membership.is_left_out))
         scale = notes.settings[-1]
         if self.scaler and scale not in (0, self.scaler.get_scale()):  # A newcomer's would overflow for a while.
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale})
@@ -124,7 +159,7 @@ class LoopStepper:
     def repeat(self) -> None:
         """Give the loop the open step's mean again, in place of the gradient that it has computed since. Collective."""
         self.is_spare = False
-        self._sites.exact.restore_mean()
+        self._sites.exact.exchange.restore()
         self._give_result()
 
     def _give_result(self) -> None:

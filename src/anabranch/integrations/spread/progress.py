@@ -60,6 +60,8 @@ class LoopProgress:
         self.feed: Feed = setup.split or OwnFeed(
             setup.elastic_group, self.workers, advises_split=not setup.has_chosen_split
         )
+        if stepper := runners[0].stepper:
+            stepper.early.feed = self.feed
         self.drawn_batches = 0
         self._plateaus = list[SharedPlateau]()
         self._first_rate = 0.0

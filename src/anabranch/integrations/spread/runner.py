@@ -28,7 +28,7 @@ from anabranch.integrations.spread.adapters import (
     make_resumable,
 )
 from anabranch.integrations.spread.connection import Replicas
-from anabranch.integrations.spread.early_step import EarlyStep
+from anabranch.integrations.spread.early_step import EarlyStep, MeanState
 from anabranch.integrations.spread.runner_state import EDITS, RECIPE, collect_state, convert_state
 from anabranch.integrations.spread.scaler import ScalerStep, is_fused, watching_scaler
 from anabranch.integrations.spread.setup import (
@@ -178,7 +178,7 @@ class Runner:
     @property
     def owes_update(self) -> bool:
         """Whether the loop has skipped an update that other sites have taken."""
-        return self._early_step.is_owed
+        return self._early_step.state is MeanState.OWED
 
     @property
     def is_exact(self) -> bool:
@@ -205,8 +205,7 @@ class Runner:
         self._prepared = False
         self._scaler_prepared = False
         if not (step.is_open and self._loop.updating):
-            step.is_open = False
-            step.is_outdated = False
+            step.withdraw()
             return
         sites = self._setup.elastic_group
         with self._setup.guard():
@@ -298,10 +297,10 @@ class Runner:
     @property
     def _has_begun(self) -> bool:
         """Whether the strategy has prepared the gradients for the optimizer's next step."""
-        return self._loop.updating and not self._early_step.is_owed
+        return self._loop.updating and not self.owes_update
 
     def _end_outdated_step(self) -> None:
-        if self._early_step.is_outdated:
+        if self._early_step.state is MeanState.OUTDATED:
             self.end_skipped_update()
 
     def state(self) -> dict[str, Tensor]:
@@ -548,13 +547,15 @@ class Runner:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         check_parameters(self._setup.module, self._optimizers, self._known_ids, has_loaded=self.edits.announced)
         self._setup.events.before_step(overflow)
-        if self.stepper and self._setup.site_loop and self._early_step.is_owed:
-            self._early_step.is_owed = False
+        if self.stepper and self._setup.site_loop and self.owes_update:
+            self._early_step.repeat()
             self._setup.site_loop.data.repeat_step()
             self.stepper.repeat()
             return
         if self.stepper:
             self.stepper.adopt_received()
+        if self.stepper and not self.is_exact:
+            self.stepper.end_exact_steps()
         self._step_kind = self._plan_step()
         self._pull_for_step()
         self._inspect(self.edits)

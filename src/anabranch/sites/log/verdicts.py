@@ -57,7 +57,9 @@ class Arrival(NamedTuple):
     In a job that counts sites with different data by the sizes of those, it has `data_size` examples, whose checksum
     is `data_id`. Otherwise both are 0.
 
-    In an exact step, the update `is_gradient`, and `share` is the step's examples over `batch`.
+    In an exact step, the update `is_gradient`, and `share` is the step's examples over `batch`. Its backward pass can
+    hide `overlap_seconds` of sending, or 0 if the site sends at the step. The gradient of its previous round
+    `was_early` if it has left during that pass. `round_seconds` leaves that time out.
 
     A user's own loop that splits its batches takes at most `max_share` of each, and is at that `place` in the data.
     Either is 0 if it has none. The places of the sites with the least `doubt` hold. It has left out
@@ -93,6 +95,8 @@ class Arrival(NamedTuple):
     place: float = 0.0
     doubt: float = 0.0
     skipped_updates: float = 0.0
+    overlap_seconds: float = 0.0
+    was_early: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:
@@ -106,7 +110,8 @@ class Header(NamedTuple):
 
     `length` is the number of elements in its update. `sample` has checksums of a part of the weights that all sites
     should share, and `has_changed` tells that the process has itself seen them change since the last round.
-    `assumed_weight` is the weight with which it has already begun to send its update, or 0 if it has not.
+    `assumed_weight` is the weight with which it has already begun to send its update, or 0 if it has not. It is
+    negative if the update has changed since.
     """
 
     arrival: Arrival

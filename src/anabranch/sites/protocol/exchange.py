@@ -4,17 +4,24 @@ An update is multiplied by its site's weight, which follows from all headers. Wa
 trip. So a site whose weight has been steady assumes the same again, and sends its update right behind its header. If
 any assumption turns out to be wrong, all sites exchange once more. No result is used before the headers are checked.
 The weight of a gradient is the site's own count of examples or tokens, so it need not be steady.
+
+A gradient may even leave before its header, while the backward pass runs. If it has changed since, the header names a
+weight that cannot be right, so all sites exchange once more in that case too.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
+from torch.autograd.profiler import record_function
 
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import REGULAR, Job
 from anabranch.sites.log.verdicts import Arrival, Header, find_mismatches, parse_arrival, weigh_updates
+from anabranch.sites.protocol.attachments import Attachment, start_attachments
 from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.transfer import Mean
 from anabranch.sites.system import Workers
@@ -27,6 +34,8 @@ Its second argument is this site's weight in the mean, which is 0 if its update 
 round has to be repeated.
 """
 
+_WITHDRAWN = -1.0  # in place of the assumed weight of an update that has left too soon
+
 
 class Proposal(NamedTuple):
     """Everything that one process needs in order to take part in a synchronization round between sites.
@@ -37,7 +46,7 @@ class Proposal(NamedTuple):
     last round. A site whose step, `length` or `sample` differs from those of the other sites is removed from the job.
 
     `forward` returns what a newcomer needs of the result of `exchange`, or None if it cannot follow this round.
-    `choice` is that of `Arrive`.
+    `choice` is that of `Arrive`. The `attachments` travel beside the update, by name.
     """
 
     arrival: Arrival
@@ -47,6 +56,7 @@ class Proposal(NamedTuple):
     has_changed: bool = False
     forward: Callable[[Any], Mean | None] = lambda _: None
     choice: str | None = None
+    attachments: Mapping[str, Attachment] = {}
 
 
 class Mismatches(RuntimeError):
@@ -54,15 +64,46 @@ class Mismatches(RuntimeError):
 
 
 class Ballot(NamedTuple):
-    """The `result` of the exchange in an `attempt`, for which this process votes.
+    """The `result` of the exchange in an `attempt`, for which this process votes. `attached` has its attachments.
 
-    The exchange `began` and `ended` at those times.
+    The site has arrived, and the exchange has ended, at the times `began` and `ended`. Its update has left before that
+    if it `is_early`. If it `is_repeated`, it was sent twice.
     """
 
     attempt: str
     result: Any
+    attached: Mapping[str, Tensor]
     began: float
     ended: float
+    is_early: bool = False
+    is_repeated: bool = False
+
+
+class EarlyExchange:
+    """The first exchange of an `attempt` over `mesh`, which a site begins with an assumed `weight` before it arrives.
+
+    Once it has started, it must send a whole update, whatever becomes of the step. The other sites count on that.
+
+    Attributes:
+        is_valid: Whether the update that it sends is that of the site's arrival.
+        is_accepted: Whether its weight was right too, once the headers have shown that.
+        closed: The event that is set when the site leaves its job.
+    """
+
+    def __init__(self, attempt: str, mesh: Mesh, weight: float, workers: Workers) -> None:
+        self.attempt = attempt
+        self.mesh = mesh
+        self.weight = weight
+        self.is_valid = False
+        self.is_accepted: bool | None = None
+        self.closed = workers.closed
+        self.future: Future[Any] | None = None
+        self._workers = workers
+
+    def start(self, exchange: Callable[[], Any]) -> Future[Any]:
+        """Call `exchange` in the background. It returns what the round's `RoundFunction` would."""
+        self.future = self._workers.start(exchange)
+        return self.future
 
 
 class Exchanger:
@@ -72,6 +113,7 @@ class Exchanger:
         self._site = site
         self._client = client
         self._workers = workers
+        self._early: EarlyExchange | None = None
         self.forget()
 
     def forget(self) -> None:
@@ -80,31 +122,49 @@ class Exchanger:
         self._weights = list[float]()
         self._counts = (0.0, 0.0)
         self._seconds = (0.0, 0.0)
+        self._was_early = False
 
     def add_times(self, proposal: Proposal) -> Proposal:
         """Return `proposal` with the times of the previous round."""
         round_trip = self._client.round_trip if self._client.job else 0.0
         total, vote, round_trip = (round(min(x, 1e9), 4) for x in (*self._seconds, round_trip))
         arrival = proposal.arrival._replace(round_seconds=total, vote_seconds=vote, round_trip=round_trip)
-        return proposal._replace(arrival=arrival)
+        return proposal._replace(arrival=arrival._replace(was_early=float(self._was_early)))
+
+    def prepare_early(self, job: Job, mesh: Mesh, arrival: Arrival) -> EarlyExchange | None:
+        """Return an exchange for the gradient of the coming `arrival`, or None if that must wait for its header."""
+        if self._find_early(job) or not (weight := self._assume_weight(job, arrival)):
+            return None
+        mesh.has_followers = bool(job.last and job.last.has_followers)
+        self._early = EarlyExchange(job.attempt, mesh, weight, self._workers)
+        return self._early
+
+    def _find_early(self, job: Job) -> EarlyExchange | None:
+        early = self._early
+        return early if early and early.future and early.attempt == job.attempt else None
 
     def run(self, job: Job, mesh: Mesh, proposal: Proposal) -> Ballot:
         """Exchange the update of `proposal` with the members of `job`, or raise `Mismatches`."""
         system = self._client.system
         began = system.now()
         is_alone = len(job.members) == 1
-        exchange = partial(proposal.exchange, None if is_alone else mesh)
+        exchange = partial(self._exchange, None if is_alone else mesh, proposal)
+        early = self._find_early(job) if proposal.arrival.is_gradient else None
         assumed = 0.0 if is_alone else self._assume_weight(job, proposal.arrival)
+        if early:
+            assumed = early.weight if early.is_valid else _WITHDRAWN
         headers = [Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample, assumed)]
-        early = None
+        first = None
         if not is_alone:
             mesh.has_followers = bool(job.last and job.last.has_followers)
             usage = mesh.meter.read()
             wait_for_headers = _send_header(mesh, headers[0])
             if assumed:
-                early = self._workers.start(partial(exchange, assumed))
-            headers = wait_for_headers()
-            mesh.meter.discard_seconds(usage)
+                first = self._workers.start(partial(exchange, early.weight if early else assumed, early))
+            with record_function("anabranch::headers"):
+                headers = wait_for_headers()
+            if not early:  # Otherwise the headers have waited behind the data.
+                mesh.meter.discard_seconds(usage)
         # Updates of different steps or weights have no meaningful mean, and may not even have the same length.
         if mismatches := find_mismatches(headers):
             raise Mismatches(mismatches)
@@ -112,18 +172,38 @@ class Exchanger:
         trace(self._client.process, "exchanges in attempt %s, with the weights %s", job.attempt, weights)
         weight = weights[job.members.index(self._site)]
         if early:
-            system.wait([early])
-        result = early.result() if early else exchange(weight)
-        if any(header.assumed_weight not in (0, right) for header, right in zip(headers, weights, strict=True)):
-            del result, early
-            result = exchange(weight)
-        return Ballot(job.attempt, result, began, system.now())
+            early.is_accepted = assumed == weight
+        if first:
+            system.wait([first])
+        outcome = first.result() if first else exchange(weight)
+        is_repeated = any(x.assumed_weight not in (0, right) for x, right in zip(headers, weights, strict=True))
+        if is_repeated:
+            del outcome, first
+            outcome = exchange(weight)
+        return Ballot(job.attempt, *outcome, began, system.now(), early is not None, is_repeated)
+
+    def _exchange(
+        self, mesh: Mesh | None, proposal: Proposal, weight: float, early: EarlyExchange | None = None
+    ) -> tuple[Any, Mapping[str, Tensor]]:
+        """Return the result and the attachments of one exchange, which continues any that has begun `early`."""
+        attached, request = start_attachments(mesh, proposal.attachments, weight)
+        with record_function("anabranch::average"):
+            if early and early.future:
+                self._client.system.wait([early.future])
+                result = early.future.result()
+            else:
+                result = proposal.exchange(mesh, weight)
+        request.wait()
+        return result, attached
 
     def note_commit(self, job: Job, ballot: Ballot) -> None:
         """Learn from the round that `job` has just committed with this process's `ballot`."""
         assert job.last is not None
         # The first round of a group also makes its connections, and a transfer takes a part of the link.
         is_typical = ballot.attempt == self._next_attempt and not job.last.has_followers
+        is_typical &= not (ballot.is_early and ballot.is_repeated)
+        self._early = None
+        self._was_early = ballot.is_early
         now = self._client.system.now()
         self._seconds = (now - ballot.began, now - ballot.ended) if is_typical else (0.0, 0.0)
         self._weights = [*self._weights[-1:], job.last.weights[self._site]]

@@ -8,18 +8,22 @@ stands still while they cannot be observed.
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import NO_MEMORY, Arrive, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position
+from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.protocol.activity import ActivityWatch
 from anabranch.sites.protocol.admission import Admission
+from anabranch.sites.protocol.attachments import forward_attachments
 from anabranch.sites.protocol.eviction import EvictionPolicy
-from anabranch.sites.protocol.exchange import Ballot, Exchanger, Mismatches
+from anabranch.sites.protocol.exchange import Ballot, EarlyExchange, Exchanger, Mismatches
 from anabranch.sites.protocol.exchange import Proposal as Proposal
 from anabranch.sites.protocol.exchange import RoundFunction as RoundFunction
 from anabranch.sites.protocol.links import Connect, Links
@@ -45,10 +49,12 @@ class Committed(NamedTuple):
     """The outcome of a successful synchronization round between sites.
 
     `result` is what the exchange of updates returned, and `job` is the job's shared state just after the round.
+    `attached` has the rows [sites, n] of each attachment.
     """
 
     job: Job
     result: Any
+    attached: Mapping[str, Tensor] = {}
 
 
 class RoundProtocol:
@@ -89,6 +95,7 @@ class RoundProtocol:
         self._retried_attempt = ""  # the last that has failed for the memory that a transfer took
         self._client_seconds = 0.0  # the processor time of the client's thread
         self._round_client_seconds = 0.0  # the part of that within rounds
+        self._system.keep_threads()
         self.client.on_poll = self._poll
         self.client.update_status(has_deadline=settings.deadline is not None)
 
@@ -110,6 +117,7 @@ class RoundProtocol:
     def close(self) -> None:
         """Leave the job, and close all connections to the other sites."""
         self._workers.closed.set()
+        self._system.release_threads()
         self.client.close()
         self._peers.close()
         self.links.close()
@@ -121,6 +129,13 @@ class RoundProtocol:
         """Open the links for the first round of `job` during its steps. Gloo's cannot, as they time out unanswered."""
         if isinstance(self.settings.coordinator, Relay):
             self.links.connect_members(job)
+
+    def prepare_early(self, arrival: Arrival) -> EarlyExchange | None:
+        """Return an exchange that may begin before the site's `arrival`, if the same members train on."""
+        job = self.client.job
+        mesh = self.links.members
+        is_steady = job and mesh and mesh.name == job.group and len(job.members) > 1 and job.position == self.position
+        return self.exchanger.prepare_early(job, mesh, arrival) if job and mesh and is_steady else None
 
     def wait_for_members_to_finish(self, members: Sequence[str]) -> None:
         """Wait until the sites with the IDs `members` have seen that the job has ended, or until a timeout.
@@ -252,7 +267,8 @@ class RoundProtocol:
         def make_mean() -> Mean | None:
             if proposal.arrival.phase != REGULAR:  # A newcomer cannot follow the last rounds.
                 return None
-            return proposal.forward(ballot.result)
+            mean = proposal.forward(ballot.result)
+            return mean and forward_attachments(mean, proposal.attachments, ballot.attached)
 
         trace(self.client.process, "takes the mean of the committed round %d", job.position.round)
         self.exchanger.note_commit(job, ballot)
@@ -262,7 +278,7 @@ class RoundProtocol:
         self.admission.hold(job)
         self.admission.withdraw()
         self.transfer.forward_round(job, make_mean)
-        return Committed(job, ballot.result)
+        return Committed(job, ballot.result, ballot.attached)
 
     def _has_enough_sites(self, job: Job) -> bool:
         """Return whether `job` has the sites that it needs for a round, and report it if some are missing.

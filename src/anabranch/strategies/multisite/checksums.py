@@ -1,12 +1,16 @@
 """The few numbers by which sites compare their updates and their common weights, without sending them."""
 
 import math
+import zlib
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from anabranch.comm.compression.codec import uses_numba
+from anabranch.kernels.checksums import summarize_values
 from anabranch.sites import Layout
 
 _CHECKSUMS = 128  # They fit into the first packets of a connection that has been idle.
@@ -14,6 +18,34 @@ _MAX_RUN = 1024  # weights per checksum in a sample
 _PROJECTIONS = 4
 _LARGEST = 1e30
 _PIECE = 1 << 22  # Converting more elements at once would need much memory.
+_LEAST_FOR_KERNEL = 1 << 20  # elements. Fewer would take long to make up for loading Numba.
+
+
+class Sums(NamedTuple):
+    """The sum of the squares of an update's elements, and that of the elements themselves."""
+
+    square: float
+    total: float
+
+
+def has_kernel(x: Tensor) -> bool:
+    """Return whether `summarize` should use its kernel for the flat tensor `x`, and for slices of it."""
+    return len(x) >= _LEAST_FOR_KERNEL and x.dtype in (torch.float32, torch.float64) and uses_numba(x)
+
+
+def summarize(x: Tensor, *, by_kernel: bool) -> tuple[int, Sums]:
+    """Return a checksum of the flat host tensor `x`, and its sums. The checksum depends on `by_kernel`."""
+    if not by_kernel:
+        return zlib.crc32(x.view(torch.uint8).numpy().data), compute_sums(x)
+    values = x.numpy()
+    checksum, square, total = summarize_values(values, values.view("uint32"))
+    return checksum, Sums(square, total)
+
+
+def compute_sums(x: Tensor) -> Sums:
+    """Return the sums of the flat tensor `x`, on any device."""
+    norm = compute_norm(x)
+    return Sums(norm * norm, float(x.sum()))
 
 
 def compute_norm(x: Tensor) -> float:

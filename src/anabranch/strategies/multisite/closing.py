@@ -66,9 +66,9 @@ class Closing:
                 corrections = []  # Each copy has found all of them, and the site adds up what its copies have found.
             return self._equalize(entries, mesh), corrections
 
-        proposal = self._statistics.add_to(Proposal(arrival, 0, sums, share), holders, self._weight)
-        outcome, _ = membership.finish_round(membership.start_round(proposal))
-        result, corrections = self._statistics.take_from(outcome)
+        proposal = Proposal(arrival, 0, sums, share, attachments=self._statistics.attach(holders, self._weight))
+        (result, corrections), _ = membership.finish_round(membership.start_round(proposal))
+        self._statistics.read(membership.attached)
         apply_corrections(fragments, corrections, membership.processes)
         if fragments[0] is not weights:  # Under allreduce, a second correction would undo the first.
             apply_corrections(local_fragments, corrections, membership.processes)

@@ -1,15 +1,14 @@
 """A site's contribution to an exact step: its gradient, and notes that travel beside it in the same round trip."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import SizedTag
-from anabranch.sites import Mean, Mesh, Proposal, Replay, SiteProcesses
-from anabranch.strategies.multisite.site_statistics import start_gathering
+from anabranch.sites import Attachment, SiteProcesses
 from anabranch.types import Batch, Step
 
 _TAG = SizedTag(114)
@@ -36,7 +35,7 @@ class Contribution(NamedTuple):
     """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
 
     `examples` is the size of its batch, or 0 for the usual one. A stepper that `checks_gradient` deals with one that is
-    not finite at any site, which is otherwise an error.
+    not finite at any site, which is otherwise an error. `overlap_seconds` is that of an `Arrival`.
     """
 
     gradient: Tensor
@@ -44,6 +43,7 @@ class Contribution(NamedTuple):
     is_counted: bool
     examples: int = 0
     checks_gradient: bool = False
+    overlap_seconds: float = 0.0
 
 
 class Stepper(Protocol):
@@ -68,11 +68,7 @@ class Stepper(Protocol):
 
 
 class NotesExchange:
-    """The exchange of a site's `notes` on that many `parameters`, in one round. Collective over the `processes`.
-
-    Attributes:
-        result: The notes of all sites, after `take_from`.
-    """
+    """The exchange of a site's `notes` on that many `parameters`, in one round. Collective over the `processes`."""
 
     def __init__(self, notes: StepNotes, parameters: int, processes: SiteProcesses) -> None:
         self._flags = torch.ones(parameters + 1, dtype=torch.int32, device="cpu")  # whether each is used, and overflow
@@ -80,39 +76,20 @@ class NotesExchange:
         self._flags[-1] = notes.overflow
         processes.allreduce(self._flags, "max")
         self._settings = np.array(notes.settings, dtype=np.float64).view(np.uint8)
-        self.result = notes
+        self._notes = notes
 
-    def add_to(self, proposal: Proposal) -> Proposal:
-        """Return `proposal` with the exchange of the notes."""
+    def attach(self) -> dict[str, Attachment]:
+        """Return the attachment with the notes."""
+        return {_NAME: Attachment(_TAG, lambda weight: self._encode(is_counted=bool(weight)))}
 
-        def exchange(mesh: Mesh | None, weight: float) -> tuple[Any, Tensor]:
-            message = self._encode(is_counted=bool(weight))
-            gatherings = mesh.map(lambda route: start_gathering(route, message, _TAG)) if mesh else []
-            result = proposal.exchange(mesh, weight)
-            for _, request in gatherings:
-                request.wait()
-            return result, gatherings[0][0] if gatherings else message[None]
-
-        def forward(outcome: tuple[Any, Tensor]) -> Mean | None:
-            result, rows = outcome
-            if (mean := proposal.forward(result)) is None:
-                return None
-
-            def pack(slices: Sequence[slice]) -> Mapping[str, Tensor]:
-                return {**mean.pack(slices), _NAME: rows}
-
-            return mean._replace(pack=pack)
-
-        return proposal._replace(exchange=exchange, forward=forward)
-
-    def take_from(self, outcome: Any) -> Any:
-        """Keep the notes in the `outcome` of a committed round, and return the round's own result."""
-        result, rows = (outcome, outcome.parts[0][1][_NAME]) if isinstance(outcome, Replay) else outcome
+    def read(self, attached: Mapping[str, Tensor]) -> StepNotes:
+        """Return the notes of all sites that were `attached` to a round. A site that has left has only its own."""
+        if (rows := attached.get(_NAME)) is None:
+            return self._notes
         settings, bits = np.split(rows.numpy(), [len(self._settings)], axis=1)
         *used, overflow = np.unpackbits(np.bitwise_or.reduce(bits), count=len(self._flags)).tolist()
         unused = [index for index, is_used in enumerate(used) if not is_used]
-        self.result = StepNotes(unused, bool(overflow), settings[0].copy().view(np.float64).tolist())
-        return result
+        return StepNotes(unused, bool(overflow), settings[0].copy().view(np.float64).tolist())
 
     def _encode(self, *, is_counted: bool) -> Tensor:
         flags = self._flags.numpy().copy()

@@ -26,6 +26,7 @@ from anabranch.sites import (
     ENDING,
     REGULAR,
     Arrival,
+    Attachment,
     Hooks,
     Layout,
     Mean,
@@ -40,15 +41,14 @@ from anabranch.sites import (
     find_place,
     hash_text,
 )
-from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
+from anabranch.strategies.multisite.checksums import Sums, compute_norm, compute_sums, sample_weights, sum_weights
 from anabranch.strategies.multisite.closing import Closing
 from anabranch.strategies.multisite.contribution import Stepper
 from anabranch.strategies.multisite.embedding_rows import EmbeddingRows
 from anabranch.strategies.multisite.exact_state import ExactState, list_per_weight
 from anabranch.strategies.multisite.interruption import Interruption
-from anabranch.strategies.multisite.job_steps import JobSteps
+from anabranch.strategies.multisite.job_steps import JobSteps, Work
 from anabranch.strategies.multisite.joint_stopping import JointStopping, get_criterion
-from anabranch.strategies.multisite.round_kinds import RoundKind, UpdateRound
 from anabranch.strategies.multisite.round_work import RoundWork
 from anabranch.strategies.multisite.site_loop import SiteChooser, SiteLoop
 from anabranch.strategies.multisite.site_mean import SiteMean
@@ -118,6 +118,7 @@ class ElasticGroup:
         membership.activity.find_activity = self._find_activity
         self.closing = Closing(membership, state, self.statistics)
         self._undo = undo
+        undo.callback(self.exact.exchange.release)
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.fixed: Communicator | None = None
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
@@ -160,7 +161,6 @@ class ElasticGroup:
         self.statistics.forget()
         self._roles = roles
         self.interruption = Interruption(task, roles)
-        self._kind: RoundKind = UpdateRound(self.steps, self.interruption, self.loop.read_rates)
         self._spans = list[range]()
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if not x.is_cpu), None)
         share = task.shard.share
@@ -174,7 +174,7 @@ class ElasticGroup:
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
         self._rows = EmbeddingRows(self.membership, layout, shapes, embeddings if share and not is_unknown else ())
-        self.exact.begin_task(task, stepper, len(shapes), self._holders_of_buffers, self._spans)
+        self.exact.begin_task(stepper, len(shapes), self._holders_of_buffers)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
         weight_bytes = len(layout.whole) * task.objective.weights.itemsize + self.loop.place.spare_bytes
@@ -331,17 +331,6 @@ class ElasticGroup:
         weight = self.examples if weight_by_examples else 1
         return SiteMean(self, like, span, codec, weight, is_prompt=True, residual=residual)
 
-    @contextmanager
-    def running(self, kind: RoundKind) -> Iterator[None]:
-        """Let the round that starts and finishes within the context be of that `kind`."""
-        earlier = self._kind
-        self._kind = kind
-        try:
-            with self._work.counting():
-                yield
-        finally:
-            self._kind = earlier
-
     def start_round(
         self,
         x: Tensor,
@@ -355,41 +344,55 @@ class ElasticGroup:
 
         `stage` is called just before the round's thread starts. The other functions are those of a `Proposal`.
         """
-        processes = self.membership.processes
-        steps = self._kind.begin(x)
-        self._finish_queued_work()
-        sample, mean_square = self._sample_common()
-        position, expected = self._expected_sample
-        has_changed = position == self.membership.position and expected != sample
-        self._expected_sample = self.membership.position, sample
-        square, total = self._add_over_shards((norm := compute_norm(x)) * norm, float(x.sum()))
-        changes, mean_square, *sample = self._add_over_shards(has_changed, mean_square, *sample, is_by_position=True)
-        if not processes.has_shards:  # Copies must reach one verdict.
-            square = processes.sum(square)[0] / processes.size
-        elif self._layout is None:
-            mean_square = processes.sum(mean_square * len(x))[0] / max(1, len(span))
-        norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
-        work = self._kind.describe_work(span, steps)
-        inner_rate, initial_rate = self._kind.read_rates()
+        steps = self.interruption.begin_round(x)
+        self.finish_queued_work()
+        arrival = self.describe_arrival(steps, self.steps.end_round(span, steps), weight)
+        inner_rate, initial_rate = self.loop.read_rates()
+        proposal = Proposal(
+            arrival._replace(inner_rate=inner_rate, initial_rate=initial_rate),
+            len(span),
+            (),
+            exchange,
+            forward=forward,
+            attachments=self._rows.attach(x, span, self.rate_factor, self.loop.is_normalized),
+        )
+        proposal = self.complete_proposal(proposal, span, len(x), compute_sums(x))
+        stage()
+        return self.submit(proposal)
+
+    def finish_round(self, pending: Round) -> tuple[Any, float]:
+        """Return the result of a round of `start_round`, and the mean weight of its members."""
+        result, weight = self.wait_for_commit(pending)
+        self.accept_round(pending, weight)
+        return result, weight
+
+    # The stages of any round.
+
+    def counting_work(self) -> AbstractContextManager[None]:
+        """Return a context whose processor time counts as that of a round."""
+        return self._work.counting()
+
+    def finish_queued_work(self) -> None:
+        """Wait for the GPU, whose work would otherwise pass for that of a round, or for a wait for the other sites."""
+        if self._gpu is not None:
+            with self._work.counting(is_counted=False):
+                wait_for(self._gpu)
+
+    def describe_arrival(self, steps: int, work: Work, weight: float = 1) -> Arrival:
+        """Return the arrival after that many `steps` with that `work`, apart from what `complete_proposal` adds."""
         share = self.steps.share
         data_size, data_id = self._data if share else (0, 0)
-        arrival = Arrival(
+        return Arrival(
             self.steps.to_job_step(steps),
             ENDING if self._is_ending and self.loop.place.is_last else REGULAR,
-            (1 if share else weight) if math.isfinite(square) else 0,
-            norm,
-            model_norm,
+            1 if share else weight,
             share=work.share,
             batch=work.batch,
             step_seconds=work.step_seconds,
             rate=self.learning_rate,
-            total=total if abs(total) < _MAX_TOTAL else 0.0,
             task=self.loop.place.number,
             timed_steps=work.timed_steps,
             fixed_examples=work.fixed_examples,
-            work_seconds=self._work.take(is_on_cpu=self._gpu is None),
-            inner_rate=inner_rate,
-            initial_rate=initial_rate,
             items=work.items,
             is_gradient=float(self.is_exact),
             terms=work.terms,
@@ -397,31 +400,65 @@ class ElasticGroup:
             data_size=data_size,
             data_id=data_id,
             max_share=self.membership.settings.max_share or 0.0,
-            **self.loop.read_place(steps)._asdict(),
         )
-        choice = self._chooser.proposal if self._chooser else None
-        proposal = Proposal(arrival, len(span), sample, exchange, bool(changes), forward, choice)
-        if not self.is_exact:
-            proposal = self._rows.add_to(proposal, x, span, self.rate_factor, self.loop.is_normalized)
-        proposal = self._kind.add_to(proposal)
+
+    def complete_proposal(self, proposal: Proposal, span: range, length: int, sums: Sums) -> Proposal:
+        """Return `proposal` with what the sites compare, and with the choice of `auto`. Collective.
+
+        This process has `length` elements of the update of the weights in `span`, with those `sums`.
+        """
+        processes = self.membership.processes
+        sample, mean_square = self._sample_common()
+        position, expected = self._expected_sample
+        has_changed = position == self.membership.position and expected != sample
+        self._expected_sample = self.membership.position, sample
+        square, total = self._add_over_shards(*sums)
+        changes, mean_square, *sample = self._add_over_shards(has_changed, mean_square, *sample, is_by_position=True)
+        if not processes.has_shards:  # Copies must reach one verdict.
+            square = processes.sum(square)[0] / processes.size
+        elif self._layout is None:
+            mean_square = processes.sum(mean_square * length)[0] / max(1, len(span))
+        norm, model_norm = (math.sqrt(x) if math.isfinite(x) else 0.0 for x in (square, mean_square * len(span)))
+        arrival = proposal.arrival
+        arrival = arrival._replace(
+            weight=arrival.weight if math.isfinite(square) else 0,
+            norm=norm,
+            model_norm=model_norm,
+            total=total if abs(total) < _MAX_TOTAL else 0.0,
+            # What other threads do during the backward pass shows in the time of the step.
+            work_seconds=self._work.take(with_others=self._gpu is None and not arrival.overlap_seconds),
+            **self.loop.read_place(self.steps.to_task_step(arrival.step))._asdict(),
+        )
+        statistics: dict[str, Attachment] = {}
         if span.start == 0:  # once in a period
-            proposal = self.statistics.add_to(proposal, self._holders_of_buffers)
-        stage()
+            statistics = self.statistics.attach(self._holders_of_buffers)
+        return proposal._replace(
+            arrival=arrival,
+            sample=sample,
+            has_changed=bool(changes),
+            choice=self._chooser.proposal if self._chooser else None,
+            attachments={**proposal.attachments, **statistics},
+        )
+
+    def submit(self, proposal: Proposal) -> Round:
+        """Start the round of the complete `proposal` in the background."""
         pending = self.membership.start_round(proposal)
         self._in_flight = None if pending.replay else pending.future
         return pending
 
-    def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Return the result of a round, and the mean weight of its members, which is 0 if a step is skipped."""
+    def wait_for_commit(self, pending: Round) -> tuple[Any, float]:
+        """Return the result of a round, and the mean weight of its members. Collective."""
         self._in_flight = None
         if not (pending.replay or pending.future.done()):
-            self._finish_queued_work()
+            self.finish_queued_work()
         result, weight = self.membership.finish_round(pending)
         self.interruption.end_round()
+        self.statistics.read(self.membership.attached)
+        return result, weight
+
+    def accept_round(self, pending: Round, weight: float, *, is_skipped: bool = False) -> None:
+        """Follow a committed round with that mean `weight`, which may be 0 only if it `is_skipped` by all sites."""
         last = self.membership.last
-        result = self.statistics.take_from(result)
-        result, is_skipped = self._kind.take_from(result, last) if last else (result, False)
-        result = self._rows.take_from(result)
         self._left_out = self._left_out + 1 if self.membership.is_left_out and weight else 0
         if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
@@ -435,7 +472,6 @@ class ElasticGroup:
             self._position_before_step = self._position.clone()
         self._store_position()
         self._has_new_round = True
-        return result, 0.0 if is_skipped else weight
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note and complete the `mean` update of the weights in `span`, whose round has just finished. Collective."""
@@ -464,12 +500,6 @@ class ElasticGroup:
     def _update_rate_factor(self) -> None:
         if share := self.steps.share:
             self.rate_factor = self._factor.compute(share.fraction)
-
-    def _finish_queued_work(self) -> None:
-        """Wait for the GPU, whose work would otherwise pass for that of a round, or for a wait for the other sites."""
-        if self._gpu is not None:
-            with self._work.counting(is_counted=False):
-                wait_for(self._gpu)
 
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""

@@ -9,16 +9,15 @@ in one byte. With the weights w of the mean, which add up to 1, and each site's 
 A row that all sites have changed thus keeps its mean, and one that a single site has changed gets the recipe's step.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import SizedTag
-from anabranch.sites import Layout, Mean, Membership, Mesh, Proposal, Replay
-from anabranch.strategies.multisite.site_statistics import start_gathering
+from anabranch.sites import Attachment, Layout, Membership
 
 _TAG = SizedTag(115)
 _NAME = "row norms"
@@ -61,13 +60,6 @@ class _Piece(NamedTuple):
                 row += count
 
 
-class _Outcome(NamedTuple):
-    """The `result` of a round, and the `messages` [sites, bytes] on the rows, if there were several sites."""
-
-    result: Any
-    messages: Tensor | None
-
-
 def find_embeddings(module: nn.Module, parameters: Sequence[Tensor]) -> list[int]:
     """Return the indices of the `parameters` that are the tables of embeddings in `module`."""
     kinds = nn.Embedding | nn.EmbeddingBag
@@ -85,57 +77,29 @@ class EmbeddingRows:
         self._layout = layout
         starts = list(accumulate((shape.numel() for shape in shapes), initial=0))
         self._tables = [(x, range(starts[x], starts[x + 1]), shapes[x][1]) for x in embeddings]
-        self._messages: Tensor | None = None
 
-    def add_to(
-        self, proposal: Proposal, x: Tensor, span: range, factor: float, is_normalized: Callable[[int], bool]
-    ) -> Proposal:
-        """Return `proposal` with an exchange on the rows in the update `x` of the weights in `span`. Collective.
+    def attach(
+        self, x: Tensor, span: range, factor: float, is_normalized: Callable[[int], bool]
+    ) -> dict[str, Attachment]:
+        """Return the attachment on the rows in the update `x` of the weights in `span`, if it has any. Collective.
 
         The site had that rate `factor`. The function `is_normalized` tells whether it applies to a parameter's index.
         """
         if not (pieces := self._list_pieces(span)):
-            return proposal
+            return {}
         levels = torch.cat([self._measure(piece, x, is_normalized=is_normalized(piece.number)) for piece in pieces])
 
-        def exchange(mesh: Mesh | None, weight: float) -> _Outcome:
+        def make_message(weight: float) -> Tensor | None:
             job = self._membership.job  # A job that has left it open decides before its second site enters.
-            if not (mesh and job and job.splits):
-                return _Outcome(proposal.exchange(mesh, weight), None)
             header = torch.tensor([weight, factor], dtype=torch.float32, device="cpu")
-            message = torch.cat([header.view(torch.uint8), levels])
-            gatherings = mesh.map(lambda route: start_gathering(route, message, _TAG))
-            result = proposal.exchange(mesh, weight)
-            for _, request in gatherings:
-                request.wait()
-            return _Outcome(result, gatherings[0][0])
+            return torch.cat([header.view(torch.uint8), levels]) if job and job.splits else None
 
-        def forward(outcome: _Outcome) -> Mean | None:
-            mean = proposal.forward(outcome.result)
-            messages = outcome.messages
-            if mean is None or messages is None:
-                return mean
-
-            def pack(slices: Sequence[slice]) -> Mapping[str, Tensor]:
-                return {**mean.pack(slices), _NAME: messages}
-
-            return mean._replace(pack=pack)
-
-        return proposal._replace(exchange=exchange, forward=forward)
-
-    def take_from(self, outcome: Any) -> Any:
-        """Keep any messages in the `outcome` of a committed round, and return the round's own result."""
-        if isinstance(outcome, _Outcome):
-            self._messages = outcome.messages
-            return outcome.result
-        self._messages = outcome.parts[0][1].get(_NAME) if isinstance(outcome, Replay) and outcome.parts else None
-        return outcome
+        return {_NAME: Attachment(_TAG, make_message)}
 
     def merge(self, mean: Tensor, span: range) -> None:
         """Enlarge the rows that only some sites have changed, in the `mean` update of the last round's `span`."""
-        messages = self._messages
-        self._messages = None
-        if messages is None:
+        messages = self._membership.attached.get(_NAME)
+        if messages is None or len(messages) == 1:
             return
         pieces = self._list_pieces(span)
         factors = compute_row_factors(messages).split_with_sizes([piece.rows for piece in pieces])

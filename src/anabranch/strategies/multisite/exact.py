@@ -16,14 +16,15 @@ from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+from torch.autograd.profiler import record_function
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import Codec, make_codec
+from anabranch.comm.compression import make_codec
 from anabranch.comm.compression.codec import prepare_codec
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
+from anabranch.sites import Proposal
 from anabranch.strategies.multisite.contribution import Contribution, StepNotes
-from anabranch.strategies.multisite.site_mean import SiteMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
 from anabranch.strategies.sync.rounds import Rounds
@@ -88,35 +89,56 @@ def train_exactly(task: Task, sites: "ElasticGroup", comm: Communicator, rule: R
     if codec:
         task.keep("unsent", residual, role="residual")
         prepare_codec(codec, residual)
-    sites.add_fragment(w)
+    sites.exact.exchange.configure(sites.add_fragment(w), residual, lambda: compress)
     sites.exact.find_stepper(partial(TaskStepper, task, sites, optimizer))
     sites.exact.switch(is_exact=True)
-    rounds = Rounds(task, optimizer, 1, lambda: None, step_exactly=partial(take_exact_step, sites, compress, residual))
+    rounds = Rounds(task, optimizer, 1, lambda: None, step_exactly=partial(take_exact_step, task, sites))
     for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
 
 
-def take_exact_step(sites: "ElasticGroup", compress: str, residual: Tensor, batch: Batch) -> Step | None:
-    """Take the step on `batch` together with the other `sites`. The codec `compress` has that `residual` [P]."""
+def take_exact_step(task: Task, sites: "ElasticGroup", batch: Batch) -> Step | None:
+    """Take the step of `task` on `batch` together with the other `sites`."""
     stepper = sites.exact.stepper
     assert stepper is not None
     contribution = stepper.compute(batch)
-    has_mean, notes = average_gradient(sites, contribution, make_codec(compress), residual)  # 1 and 2
+    with sites.counting_work():
+        has_mean, notes = average_gradient(sites, contribution, task.steps)  # 1 and 2
     step = stepper.apply(batch, contribution.gradient if has_mean else None, notes)  # 3
-    sites.exact.forget_mean()
+    sites.exact.exchange.end_step()
     sites.follow_commit()
     return step
 
 
-def average_gradient(
-    sites: "ElasticGroup", own: Contribution, codec: Codec | None, residual: Tensor
-) -> tuple[bool, StepNotes]:
-    """Run the round of an exact step. Return whether the site's `own` gradient is now a mean, and all notes."""
-    kind = sites.exact.make_round(own)
-    span = sites.exact.span
-    mean = SiteMean(sites, own.gradient, span, codec, 1, is_prompt=True, residual=residual, is_gradient=True)
-    with sites.running(kind):
-        mean.begin(own.gradient)
-        sites.exact.keep_mean(mean.finish())
+def average_gradient(sites: "ElasticGroup", own: Contribution, taken: int) -> tuple[bool, StepNotes]:
+    """Run the round of the step after `taken` ones. Return whether the `own` gradient is now a mean, and all notes."""
+    exchange = sites.exact.exchange
+    notes_exchange = sites.exact.exchange_notes(own.notes)
+    sites.finish_queued_work()
+    with record_function("anabranch::seal"):
+        sealed = exchange.seal(own.gradient)
+        work = sites.steps.describe_step(taken, own.examples, is_counted=own.is_counted)
+        arrival = sites.describe_arrival(taken + 1, work)._replace(overlap_seconds=own.overlap_seconds)
+        proposal = Proposal(
+            arrival,
+            len(exchange.span),
+            (),
+            sealed.exchange,
+            forward=sealed.forward,
+            attachments=notes_exchange.attach(),
+        )
+        proposal = sites.complete_proposal(proposal, exchange.span, len(own.gradient), sealed.sums)
+    with record_function("anabranch::commit"):
+        pending = sites.submit(proposal)
+        outcome, weight = sites.wait_for_commit(pending)
+    notes = notes_exchange.read(sites.membership.attached)
     last = sites.membership.last
-    return bool(last and any(last.weights.values())) and not kind.notes.overflow, kind.notes
+    has_weight = bool(last and any(last.weights.values()))
+    is_empty = bool(last and (notes.overflow or not any(each.share for each in last.arrivals.values())))
+    notes = notes._replace(is_undefined=bool(last and own.checks_gradient and not (is_empty or has_weight)))
+    is_skipped = is_empty or notes.is_undefined
+    sites.accept_round(pending, weight, is_skipped=is_skipped)
+    if not is_skipped:
+        with record_function("anabranch::store"):
+            exchange.store(sealed, outcome, weight)
+    return has_weight and not notes.overflow, notes

@@ -164,6 +164,11 @@ class JobSteps:
         """Note the denominator of the present step's loss. It replaces the items if all sites know theirs."""
         self._step_terms = terms
 
+    @property
+    def step_count(self) -> tuple[float | None, float | None]:
+        """The items and the terms that have been counted in the present step. Either is None if there are none."""
+        return self._step_items, self._step_terms
+
     def poll(self, steps: int) -> None:
         """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
         if steps != self._polled_step and not self._membership.settings.is_fixed:
@@ -212,13 +217,21 @@ class JobSteps:
 
     def describe_step(self, steps: int, examples: int, *, is_counted: bool) -> Work:
         """Return the work of the exact step that follows `steps` steps, on some `examples`, or 0 for the usual ones."""
-        work = self.end_round(None, steps)
-        items = self._step_items
+        return self._weigh_step(self.end_round(None, steps), examples, *self.step_count, is_counted=is_counted)
+
+    def preview_step(self, items: float | None, terms: float | None) -> Work:
+        """Return what `describe_step` will tell of the site's weight, if the step ends with that `step_count`."""
+        work = Work(1.0, len(self.share.positions) if self.share else self.batch, 0.0)
+        return self._weigh_step(work, 0, items, terms, is_counted=self.has_examples)
+
+    def _weigh_step(
+        self, work: Work, examples: int, items: float | None, terms: float | None, *, is_counted: bool
+    ) -> Work:
         batch = work.batch if self.share else work.batch or round(items or 0)
         if not is_counted or items == 0:
             return work._replace(share=0.0, batch=batch, items=0.0, terms=0.0)
         share = examples / batch if examples else 1.0
-        return work._replace(share=share, batch=batch, items=items or 0.0, terms=self._step_terms or 0.0)
+        return work._replace(share=share, batch=batch, items=items or 0.0, terms=terms or 0.0)
 
     def follow_commit(self, commit: Commit | None) -> None:
         """Take the part of each batch that follows from `commit`, or all of it if the site has left the job.

@@ -15,7 +15,7 @@ class RoundWork:
         self._read_background = read_background
         self._seconds = 0.0
         self._since: float | None = None  # the thread's time from which it counts
-        self._taken: float | None = None
+        self._taken: tuple[float, float] | None = None  # the time of training's thread and that of the others
 
     @contextmanager
     def counting(self, *, is_counted: bool = True) -> Iterator[None]:
@@ -34,9 +34,12 @@ class RoundWork:
         self._since = now if is_counted else None
         return since is not None
 
-    def take(self, *, is_on_cpu: bool) -> float:
-        """Return the seconds since the last call, or 0 at the first. Other threads count if training `is_on_cpu`."""
+    def take(self, *, with_others: bool) -> float:
+        """Return the seconds since the last call, or 0 at the first. `with_others` counts the other threads too."""
         self._switch(is_counted=self._since is not None)
         earlier = self._taken
-        self._taken = self._seconds + (self._read_background() if is_on_cpu else 0.0)
-        return 0.0 if earlier is None else round(max(0.0, self._taken - earlier), 5)
+        self._taken = (self._seconds, self._read_background())
+        if earlier is None:
+            return 0.0
+        own, others = (now - before for now, before in zip(self._taken, earlier, strict=True))
+        return round(max(0.0, own + others if with_others else own), 5)

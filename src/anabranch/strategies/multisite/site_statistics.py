@@ -1,25 +1,18 @@
 """The batch-norm statistics of all sites together. They travel beside the rounds, so no evaluation waits for them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.base import Request, RequestGroup, SizedTag
+from anabranch.comm.base import SizedTag
 from anabranch.objectives.sharing import find_statistics
-from anabranch.sites import Mesh, Proposal, Route, SiteProcesses
+from anabranch.sites import Attachment, SiteProcesses
 from anabranch.utils.torch_compat import is_dtensor
 
 _TAG = SizedTag(113)
-
-
-class _Outcome(NamedTuple):
-    """The `result` of a round, and the means and variances [2, n] that were `pooled` in it."""
-
-    result: Any
-    pooled: Tensor | None
+_NAME = "statistics"
 
 
 def list_statistics(module: nn.Module) -> list[Tensor]:
@@ -50,38 +43,29 @@ class SiteStatistics:
         self._is_needed = bool(list_statistics(module))
         self._pooled: Tensor | None = None
 
-    def add_to(self, proposal: Proposal, processes: SiteProcesses, weight: float | None = None) -> Proposal:
-        """Return `proposal` with an exchange of the statistics of the `processes`. Collective over those.
+    def attach(self, processes: SiteProcesses, weight: float | None = None) -> dict[str, Attachment]:
+        """Return the attachment with the statistics of the `processes`, if the module has any. Collective over those.
 
         They count with `weight`, or by default as the site's update does.
         """
         if not self._is_needed:
-            return proposal
+            return {}
         statistics = torch.cat([x.flatten() for x in list_statistics(self._module)]).cpu()
         statistics = statistics.to(torch.promote_types(statistics.dtype, torch.float32))
         if processes.size > 1:  # They read the same kind of data.
             processes.allreduce(total := statistics.double(), "sum")
             statistics.copy_(total / processes.size)
 
-        def exchange(mesh: Mesh | None, update_weight: float) -> _Outcome:
-            if mesh is None:
-                return _Outcome(proposal.exchange(None, update_weight), None)
-            message = torch.cat([statistics.new_tensor([update_weight if weight is None else weight]), statistics])
-            gatherings = mesh.map(lambda route: start_gathering(route, message, _TAG))
-            result = proposal.exchange(mesh, update_weight)
-            for _, request in gatherings:
-                request.wait()
-            rows = gatherings[0][0]
-            return _Outcome(result, pool_statistics(rows[:, 1:].reshape(len(rows), 2, -1), rows[:, 0]))
+        def make_message(update_weight: float) -> Tensor:
+            return torch.cat([statistics.new_tensor([update_weight if weight is None else weight]), statistics])
 
-        return proposal._replace(exchange=exchange, forward=lambda outcome: proposal.forward(outcome.result))
+        return {_NAME: Attachment(_TAG, make_message, is_forwarded=False)}
 
-    def take_from(self, outcome: Any) -> Any:
-        """Keep any statistics in the `outcome` of a committed round, and return the round's own result."""
-        if not isinstance(outcome, _Outcome):
-            return outcome
-        self._pooled = outcome.pooled
-        return outcome.result
+    def read(self, attached: Mapping[str, Tensor]) -> None:
+        """Keep any statistics that were `attached` to a committed round."""
+        if (rows := attached.get(_NAME)) is not None:
+            is_shared = len(rows) > 1
+            self._pooled = pool_statistics(rows[:, 1:].reshape(len(rows), 2, -1), rows[:, 0]) if is_shared else None
 
     def forget(self) -> None:
         """Drop the statistics, because the weights have been replaced."""
@@ -105,12 +89,3 @@ class SiteStatistics:
         finally:
             for buffer, x in originals:
                 buffer.copy_(x)
-
-
-def start_gathering(route: Route, message: Tensor, tag: int) -> tuple[Tensor, Request]:
-    """Begin to send `message` to all sites of `route`, and return the rows that the request fills with theirs."""
-    link = route.link
-    rows = message.repeat(link.size, 1)
-    peers = [peer for peer in range(link.size) if peer != link.rank]
-    requests = [link.irecv(rows[peer], peer, tag) for peer in peers]
-    return rows, RequestGroup([*requests, *(link.isend(message, peer, tag) for peer in peers)])

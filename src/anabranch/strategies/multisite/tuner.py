@@ -4,6 +4,9 @@ Each commit has every site's times. From those, the oldest member proposes a cho
 commit of that round puts it in force. So no other site's arithmetic or history matters, and a newcomer learns of a
 change from the rounds that it follows.
 
+A gradient that leaves during the backward pass shows only that the link keeps up. So the sites measure their link with
+a few rounds that send at the step. They do that again if they begin to wait longer, and otherwise only rarely.
+
 Only a site that is alone changes its choice without a round, just before it copies its state for a newcomer.
 """
 
@@ -15,7 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.comm.compression import make_codec
+from anabranch.comm.compression import NONE, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import FlatOptimizer
 from anabranch.sites import (
@@ -70,6 +73,12 @@ _MAX_SAMPLES = 512
 _URGENT_GAIN = 1.12
 _LEAST_GAIN = 1.03
 _RATE_MARGIN = 2  # Small messages make a link seem faster, so without it the codecs would alternate.
+_OVERLAPPED_MARGIN = 1.3  # the least such margin, once there is a choice, if the backward pass hides the rounds
+_TIMING_ERROR = 0.02  # seconds by which the sending of a round may seem too short
+_TELLING_SECONDS = 0.05  # Two rounds that have each sent for this long measure a link.
+_RECENT_OVERLAPS = 8
+_LONGER_WAIT = 0.05  # of a step. Sites that wait this much longer than expected measure their link again.
+_HIDDEN_ROUNDS = 256  # after which sites with a codec look whether their link has become faster
 _EVALUATED_ROUNDS = 100  # A warning that the sites gain nothing must hold for most of these.
 _SMALLER = 0.8
 _TEXT_BYTES = 256
@@ -88,7 +97,7 @@ class Sample(NamedTuple):
 def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
     """Return what the `arrivals` tell of the round before them, in which each site has `sent` that many bytes.
 
-    An exact step waits for all of its round's processor time, which is no fault of the link.
+    An exact step without overlap waits for all of its round's processor time, which is no fault of the link.
     """
     # The site that began last has waited for nobody.
     total = min(each.round_seconds for each in arrivals)
@@ -102,7 +111,7 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
     crossings = 1 + (len(arrivals) > 2) + (not is_relayed)
     fixed = vote + crossings * (one_way + _HANDLING_SECONDS)
-    work = max(each.work_seconds if each.is_gradient else 0.0 for each in arrivals)
+    work = max(each.work_seconds if each.is_gradient and not each.overlap_seconds else 0.0 for each in arrivals)
     total = max(total - work, min(total, fixed))
     sending = max(total - fixed, total / 20)
     sending *= min(1, sent / _PACKET_BYTES)
@@ -129,6 +138,8 @@ class Review:
         self._given = given
         self._samples = deque[Sample](maxlen=_MAX_SAMPLES)
         self._work_scales = deque[float](maxlen=_REVIEW_SAMPLES)
+        self._overlaps = deque[float](maxlen=_RECENT_OVERLAPS)
+        self._waits = list[float]()  # in the rounds that have left early since the last decision
         self.restart(conditions.sites, conditions.processes, conditions.all_processes)
 
     def restart(self, sites: int, processes: int, all_processes: int = 0) -> None:
@@ -139,7 +150,45 @@ class Review:
         self._sent = 0.0  # bytes in each round before the last decision
         self._hidden_latency = 0.0
         self._regret = 0.0  # the seconds that local steps would have saved since exact ones were last better
+        self._is_due = False  # whether the link must be measured again
+        self._usual_wait = 0.0  # one that a measurement has not shortened
         self._samples.clear()
+        self._waits.clear()
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether a decision waits for samples, which only rounds that send at the step give."""
+        return not self.has_chosen or self._is_due or self._regret > 0
+
+    def add_overlap(self, seconds: float) -> None:
+        """Take the time of sending that the last backward pass could hide at all sites."""
+        self._overlaps.append(seconds)
+        self.conditions = self.conditions._replace(overlap_seconds=statistics.median_high(self._overlaps))
+
+    def add_wait(self, seconds: float, current: Choice) -> None:
+        """Take the wait for a round with the `current` choice, whose gradients have left during the backward pass."""
+        conditions = self.conditions
+        self._waits.append(seconds)
+        if self.is_measuring or len(self._waits) < (count := self._count_recent(conditions.step_seconds)):
+            return
+        wait = statistics.median_low(self._waits[-count:])
+        self._usual_wait = min(self._usual_wait, wait)
+        expected = max(predict_wait(conditions, current), self._usual_wait)
+        is_slower = wait > expected + max(_LONGER_WAIT * conditions.step_seconds, _TIMING_ERROR)
+        is_old = len(self._waits) >= max(_HIDDEN_ROUNDS, count)
+        if is_slower or (is_old and current.compress != NONE and "compress" not in self._given):
+            self._is_due = True
+            self._usual_wait = wait
+            self._sent = 0.0
+            self._samples.clear()
+        if is_slower or is_old:
+            self._waits.clear()
+
+    def _count_recent(self, round_seconds: float) -> int:
+        return max(_RECENT_SAMPLES, min(round(_RECENT_SECONDS / round_seconds), _MAX_SAMPLES // 4))
+
+    def _predict_sending(self, bytes_per_second: float, current: Choice) -> float:
+        return count_round_bytes(self.conditions.weights, self.conditions.sites, current) / bytes_per_second
 
     def add_work(self, seconds: float, current: Choice) -> None:
         """Take the processor time of a round with the `current` choice."""
@@ -149,10 +198,13 @@ class Review:
         """Take the `sample` of a round with the `current` choice. Return the choice to make now, if any."""
         samples = self._samples
         samples.append(sample)
-        if not self.has_chosen or self._regret:
-            return self._decide(samples, current, 0.0) if len(samples) >= _FIRST_SAMPLES else None
-        seconds = max(sample.step_seconds * current.round_steps, sample.latency)
-        count = max(_RECENT_SAMPLES, min(round(_RECENT_SECONDS / seconds), _MAX_SAMPLES // 4))
+        if self.is_measuring:
+            sending = min(self._predict_sending(each.bytes_per_second, current) for each in samples)
+            is_telling = self.conditions.overlap_seconds and sending >= _TELLING_SECONDS
+            if len(samples) < (2 if is_telling else _FIRST_SAMPLES):
+                return None
+            return self._decide(samples, current, _LEAST_GAIN if self._is_due else 0.0)
+        count = self._count_recent(max(sample.step_seconds * current.round_steps, sample.latency))
         if len(samples) < count:
             return None
         recent = list(samples)[-count:]
@@ -167,6 +219,8 @@ class Review:
     def hurry(self, sample: Sample, current: Choice) -> Choice | None:
         """Return local steps if an early `sample` of the `current` exact ones shows that any such are far too slow."""
         conditions = self._summarize([sample], current)
+        if self.conditions.overlap_seconds:  # Each round that is measured costs what the backward pass would hide.
+            self._samples = deque([sample], _MAX_SAMPLES)
         exact = choose(conditions._replace(must_be_exact=True), self._given)
         if predict_wait(conditions, exact) < _CLEAR_WAIT_SECONDS:
             return None
@@ -184,6 +238,8 @@ class Review:
         the time that smaller ones have not saved counts as latency.
         """
         median = Sample(*map(statistics.median_low, zip(*samples, strict=True)))
+        if len(samples) == 2:  # A stall can only lengthen a round.
+            median = median._replace(bytes_per_second=max(each.bytes_per_second for each in samples))
         sent = count_round_bytes(self.conditions.weights, self.conditions.sites, current)
         if self._sent:
             sending = sent / median.bytes_per_second
@@ -198,18 +254,29 @@ class Review:
         self.conditions = self._summarize(samples, current)
         self._hidden_latency = self.conditions.latency - statistics.median_low(each.latency for each in samples)
         self._sent = count_round_bytes(self.conditions.weights, self.conditions.sites, current)
+        margin = self._find_margin(current)
         self.has_chosen = True
+        self._is_due = False
         rounds = len(samples)
         self._samples.clear()
+        self._waits.clear()
         best = choose(self.conditions, self._given)
         shared = self.conditions._replace(sites=max(2, self.conditions.sites))
         if current.is_exact:
             best = self._hesitate(shared, best, rounds)
         if _is_finer(best, current):  # It is chosen for its result, not its speed.
-            slower = self.conditions._replace(bytes_per_second=self.conditions.bytes_per_second / _RATE_MARGIN)
+            slower = self.conditions._replace(bytes_per_second=self.conditions.bytes_per_second / margin)
             if _is_finer(cautious := choose(slower, self._given), current):
                 return cautious
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
+
+    def _find_margin(self, current: Choice) -> float:
+        """Return the factor by which the link must exceed what a finer codec than the `current` one needs."""
+        sending = self._predict_sending(self.conditions.bytes_per_second, current)
+        if not (self.conditions.overlap_seconds and sending):
+            return _RATE_MARGIN
+        margin = min(_RATE_MARGIN, 1 + _TIMING_ERROR / sending)
+        return max(margin, _OVERLAPPED_MARGIN) if self.has_chosen else margin
 
     def _hesitate(self, conditions: Conditions, best: Choice, rounds: int) -> Choice:
         """Return the `best` choice after that many exact `rounds`, unless it would end them for a brief disturbance."""
@@ -258,6 +325,7 @@ class Tuner(Chooser):
         self._reason = ""  # for local steps, unless that is their speed
         self._times = (0.0, 0.0)  # for which the site had worked and waited at the last commit
         sites.follow_chooser(self)
+        sites.exact.exchange.may_send_early = False
 
     def begin(self, optimizer: FlatOptimizer) -> None:
         """Let a new job take exact steps if it can. They are plain training for as long as the site is alone."""
@@ -281,6 +349,7 @@ class Tuner(Chooser):
             return
         proposal = self._review_round(commit)
         self._previous = self.choice
+        sites.exact.exchange.may_send_early = not self._review.is_measuring
         if commit.choice and commit.choice != self.text:
             self._adopt(commit.choice)
         if self._previous.is_exact and not self.choice.is_exact:
@@ -314,6 +383,8 @@ class Tuner(Chooser):
         self.text = text
         self.proposal = text or None
         sites.exact.switch(is_exact=self.choice.is_exact)
+        if was_exact and not self.choice.is_exact:
+            self.on_local_steps()
         self._stored.copy_(torch.tensor(list(text.encode().ljust(_TEXT_BYTES, b"\0")), device="cpu"))
         for name in get_roles(self._task).list_names("residual") if was_exact else ():
             self._task.registered[name].zero_()  # A part of a gradient must not be added to the weights.
@@ -361,13 +432,21 @@ class Tuner(Chooser):
         sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         arrivals = list(commit.arrivals.values())
-        is_early = is_exact and bool(sent) and not (self._review.has_chosen or any(x.step_seconds for x in arrivals))
-        sample = measure_round(self._add_last_times(arrivals) if is_early else arrivals, sent, is_relayed=is_relayed)
+        if is_exact:
+            self._review.add_overlap(min(each.overlap_seconds for each in arrivals))
+        if is_exact and all(each.was_early for each in arrivals):
+            if wait := min(each.round_seconds for each in arrivals):
+                self._review.add_wait(wait, self.choice)
+            return None
+        longest = max(each.round_seconds for each in arrivals)  # A site that has sent early shows too short a round.
+        arrivals = [each._replace(round_seconds=longest) if each.was_early else each for each in arrivals]
+        is_untimed = is_exact and bool(sent) and not (self._review.has_chosen or any(x.step_seconds for x in arrivals))
+        sample = measure_round(self._add_last_times(arrivals) if is_untimed else arrivals, sent, is_relayed=is_relayed)
         if sample and is_exact and not sent:  # The next site may be near.
             sample = sample._replace(bytes_per_second=NEAR_BYTES_PER_SECOND)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
             self._review.add_work(work, self.choice)
-        return (self._review.hurry if is_early else self._review.add)(sample, self.choice) if sample else None
+        return (self._review.hurry if is_untimed else self._review.add)(sample, self.choice) if sample else None
 
     def _add_last_times(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
         """Return `arrivals` that lack the time of a step with that of the last one here.

@@ -12,10 +12,10 @@ One worker with η = 1 and μ = 0 thus follows plain training at any delay. At t
 
 Lines 3 and 4 run as soon as the mean is needed for a checkpoint or a newcomer, and line 5 always at its step. The state
 is laid out like the whole model, whatever the fragments are, so all settings can change between two rounds.
-The sites of `auto` may begin with exact steps (`exact.py`), after each of which c is w.
+The sites of `auto` may begin with exact steps (`exact.py`), during which c shares the memory of w.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import accumulate, pairwise
@@ -49,12 +49,17 @@ _MAX_LOG = 10_000  # entries of a site's membership log in memory, since each st
 
 
 class Chooser:
-    """The source of the `choice` that is in force. Only a subclass ever changes it."""
+    """The source of the `choice` that is in force. Only a subclass ever changes it.
+
+    Attributes:
+        on_local_steps: Function that is called when exact steps end.
+    """
 
     is_fixed = True
 
     def __init__(self, choice: Choice) -> None:
         self.choice = choice
+        self.on_local_steps: Callable[[], None] = lambda: None
 
     def begin(self, optimizer: FlatOptimizer) -> None:
         """Take note of the inner `optimizer`, before the first step."""
@@ -128,6 +133,7 @@ class _Merge:
         self._is_weighted = options.weight_by_examples
         self._weight = compute_example_weight(task, comm) if self._is_weighted else 1.0
         self._has_peers = comm.size > 1 or bool(task.sites)
+        self._is_common_shared = False  # whether c has the memory of w
         self._flight: tuple[BucketedMean | SiteMean, Tensor] | None = None
         blocks = locate_blocks(comm, task.objective.shapes() or [w.shape])
         self._total = sum(block.full_shape.numel() for block in blocks)
@@ -140,7 +146,10 @@ class _Merge:
         self._divide = divide
         self._create_state(offload=options.offload is True)
         if task.sites:
-            task.sites.add_fragment(w)
+            task.sites.exact.exchange.configure(
+                task.sites.add_fragment(w), self._residual, lambda: chooser.choice.compress
+            )
+            chooser.on_local_steps = self._separate_common
             task.sites.membership.max_log = _MAX_LOG
         # Compiling a codec in a round would pass for a slow link.
         if self._has_peers and (codec := make_codec("fp4" if chooser.choice.is_exact else chooser.choice.compress)):
@@ -191,11 +200,19 @@ class _Merge:
         from anabranch.strategies.multisite.exact import take_exact_step  # It loads the package `sites`.
 
         assert self._task.sites is not None
-        choice = self._chooser.choice
-        step = take_exact_step(self._task.sites, choice.compress, self._residual, batch)
-        self._common.copy_(self._w)
+        step = take_exact_step(self._task, self._task.sites, batch)
+        if self._common.device != self._w.device:
+            self._common.copy_(self._w)
+        elif not self._is_common_shared:
+            self._common.set_(self._w)
+            self._is_common_shared = True
         self._chooser.end_round()
         return step
+
+    def _separate_common(self) -> None:
+        if self._is_common_shared:
+            self._common.set_(self._w.clone())
+            self._is_common_shared = False
 
     def after_step(self) -> None:
         """Receive the fragment that is due, and then send the next if it has its turn."""
@@ -301,6 +318,7 @@ class _Merge:
     def end(self) -> None:
         """Give all workers the mean of their weights."""
         if self._chooser.choice.is_exact:
+            self._separate_common()
             self._common.copy_(self._w)
             return
         self._receive()

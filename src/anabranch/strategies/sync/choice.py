@@ -15,8 +15,9 @@ same loss. That x has constants of its own, fitted to runs of about 300 steps on
 AdamW. Two sites waste little up to a period of four steps, and more sites only up to a shorter one.
 
 Such sites can instead average their gradients in every step. That wastes nothing, or little with four bits per value,
-but nothing hides the round. They begin that way, since only then do they all have one state of the optimizer. Only such
-steps give one site's result by construction, so they are kept even if they take a little longer than local ones.
+but at most the last backward pass hides the round. They take the finest codec that it nearly hides. They begin
+that way, since only then do they all have one state of the optimizer. Only such steps give one site's result by
+construction, so they are kept even if they take a little longer than local ones.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
@@ -57,12 +58,13 @@ _MAX_RATES = {"muon": 1.7, "sgd": 1.3}
 
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
-_EXACT_CODECS = (NONE, "int8", "fp4")
+_EXACT_CODECS = (NONE, "bf16", "int8", "fp4")
 _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two to eight sites
 _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
 _EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones.
 _LEAST_CODEC_SAVING = 0.03  # of a step, in waiting for the link. A codec changes the result, so less is not worth it.
+_LEAST_SAVED_SECONDS = 0.005  # Less is lost in the time that the threads need.
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
 _NEGLIGIBLE_SECONDS = 0.02
@@ -90,6 +92,7 @@ _MARGIN = 1.1  # Rounds vary, and a short one does not make up for a long one.
 # The time that a round takes from training. On a CPU, the codec and TLS also compete with the steps.
 _SECONDS_PER_ROUND = 12e-3
 _SECONDS_PER_VALUE = 8e-9
+_OVERLAPPED_SECONDS_PER_VALUE = 1.5e-9  # in its place, and without those below, if the backward pass hides the rest
 _CODEC_SECONDS_PER_VALUE = 12e-9
 _SECONDS_PER_BYTE = 8e-9
 _COORDINATOR_SECONDS = 0.3e-3  # for each process and other site, from `benchmarks/sites/coordinator_load.py`
@@ -131,12 +134,12 @@ class Choice(NamedTuple):
         return " ".join(["streaming-diloco", "--carry", *words])
 
     def summarize(self, *, is_split: bool) -> str:
-        """Return the kind of steps without the names of options, and for split batches its meaning for the result."""
+        """Return the kind of steps without any flags, and for split batches its meaning for the result."""
         if self.is_exact and self.compress == "none":
             return "exact steps, which give the result of one machine" if is_split else "exact steps"
         period = "after each" if self.every == 1 else f"every {self.every:,} steps"
         local = f"local steps, which the sites merge {period}"
-        kind = "exact steps with compressed gradients" if self.is_exact else local
+        kind = f"exact steps with compressed gradients ({self.compress})" if self.is_exact else local
         return f"{kind}. The result is close to that of one machine" if is_split else kind
 
 
@@ -159,6 +162,7 @@ class Conditions(NamedTuple):
         may_be_exact: Whether the sites have the same weights and optimizer state, as exact steps need.
         must_be_exact: Whether the optimizer cannot take local steps.
         has_different_data: Whether the sites split different data, on which local steps may pull apart.
+        overlap_seconds: The time of sending that the backward pass of an exact step hides, or 0 if it hides none.
     """
 
     weights: int
@@ -176,6 +180,7 @@ class Conditions(NamedTuple):
     may_be_exact: bool = False
     must_be_exact: bool = False
     has_different_data: bool = False
+    overlap_seconds: float = 0.0
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -200,7 +205,8 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
 
 def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
     """Return the settings for exact steps that the `conditions` and the `given` values allow, the most exact first."""
-    choices = [Choice(0, 1, 0, name) for name in ([given["compress"]] if "compress" in given else _EXACT_CODECS)]
+    harmless = [name for name in _EXACT_CODECS if _is_harmless(name, conditions)]
+    choices = [Choice(0, 1, 0, name) for name in ([given["compress"]] if "compress" in given else harmless)]
     if conditions.must_be_exact:
         return choices
     is_allowed = conditions.may_be_exact and conditions.is_split and given.keys() <= {"compress"}
@@ -209,21 +215,24 @@ def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]
 
 def _list_affordable(conditions: Conditions, candidates: Sequence[Choice]) -> list[Choice]:
     """Return the most exact of the `candidates` that is nearly as fast as local steps, if there is any."""
-    exact = [each for each in candidates if each.is_exact and _is_harmless(each, conditions)]
+    exact = [each for each in candidates if each.is_exact and _is_harmless(each.compress, conditions)]
     if not exact:
         return []
     local = [each for each in candidates if not each.is_exact]
     rival = max(local or candidates, key=partial(predict_speed_up, conditions))
     longest = _EXACT_ALLOWANCE * predict_step_seconds(conditions, rival)
-    affordable = next((each for each in exact if predict_step_seconds(conditions, each) <= longest), None)
-    if affordable is None:
+    affordable = [each for each in exact if predict_step_seconds(conditions, each) <= longest]
+    if not affordable:
         return []
-    wait = predict_wait(conditions, affordable) + _LEAST_CODEC_SAVING * conditions.step_seconds
+    slack = _LEAST_CODEC_SAVING * conditions.step_seconds
+    wait = predict_wait(conditions, affordable[0]) + slack
+    if conditions.overlap_seconds:  # A codec that the backward pass hides costs no time at all.
+        wait = predict_wait(conditions, affordable[-1]) + max(slack, _LEAST_SAVED_SECONDS)
     return [each for each in exact if predict_wait(conditions, each) <= wait][:1]
 
 
-def _is_harmless(exact: Choice, conditions: Conditions) -> bool:
-    return _predict_codec_loss(exact.compress, conditions.optimizer) <= _EXACT_CODEC_LOSS
+def _is_harmless(compress: str, conditions: Conditions) -> bool:
+    return _predict_codec_loss(compress, conditions.optimizer) <= _EXACT_CODEC_LOSS
 
 
 def _list_bearable(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
@@ -252,13 +261,12 @@ def choose_trial(guess: Conditions, given: Mapping[str, Any]) -> Choice | None:
     """
     if not (choices := list_exact(guess, given)):
         return None
-    harmless = [each for each in choices if _is_harmless(each, guess)] or choices[:1]
     seconds = _CHEAP_NEAR_SECONDS if guess.latency < _NEAR_SECONDS else _NEGLIGIBLE_SECONDS
-    for each in harmless:
+    for each in choices:
         if count_round_bytes(guess.weights, 2, each) < seconds * guess.bytes_per_second:
             return each
     budget = _TRIAL_SHARE * (guess.steps or _ASSUMED_STEPS) * guess.step_seconds
-    return harmless[-1] if guess.must_be_exact or predict_trial_wait(guess, harmless[-1]) < budget else None
+    return choices[-1] if guess.must_be_exact or predict_trial_wait(guess, choices[-1]) < budget else None
 
 
 def predict_trial_wait(conditions: Conditions, trial: Choice) -> float:
@@ -321,6 +329,8 @@ def predict_serving(sites: int, processes: int) -> float:
 def predict_wait(conditions: Conditions, choice: Choice) -> float:
     """Return the seconds for which training waits for each round."""
     sending = count_round_bytes(conditions.weights, conditions.sites, choice) / conditions.bytes_per_second
+    if choice.is_exact:
+        sending = max(0.0, sending - conditions.overlap_seconds / _MARGIN)
     serving = predict_serving(conditions.sites, conditions.all_processes) / _COORDINATOR_SHARE
     return max(0.0, _MARGIN * max(conditions.latency + sending, serving) - choice.delay * conditions.step_seconds)
 
@@ -328,7 +338,9 @@ def predict_wait(conditions: Conditions, choice: Choice) -> float:
 def predict_work(conditions: Conditions, choice: Choice) -> float:
     """Return the seconds of processor time that each round takes from training."""
     per_value = _SECONDS_PER_VALUE
-    if conditions.is_on_cpu:
+    if choice.is_exact and conditions.overlap_seconds:
+        per_value = _OVERLAPPED_SECONDS_PER_VALUE
+    elif conditions.is_on_cpu:
         per_value += _SECONDS_PER_BYTE * _count_bytes_per_value(choice.compress)
         per_value += 0.0 if choice.compress == NONE else _CODEC_SECONDS_PER_VALUE
     assumed = _SECONDS_PER_ROUND + per_value * conditions.weights / choice.fragments / conditions.processes

@@ -124,6 +124,8 @@ class RelayConnections(BaseConnections):
 class RelayLink(LongLink):
     """A long link over `streams`, which use that number of `lanes`."""
 
+    can_poll = True
+
     def __init__(self, streams: Streams, lanes: int, round_trip: float, meter: LinkMeter) -> None:
         super().__init__(streams.connections.rank(), streams.connections.size(), lanes, round_trip, meter)
         self._streams = streams
