@@ -25,10 +25,10 @@ def compare_means(link, compress, length, is_pair):
     codec, generator = make_codec(compress), torch.Generator().manual_seed(link.rank)
     streamed = StreamedMean(link, torch.empty(length), codec, is_pair=is_pair)
     reference = (make_prompt_mean if is_pair else BucketedMean)(link, streamed.values, codec)
-    streamed.residual.zero_()
-    for _ in range(2):
+    for weight in (1, 0.3 + link.rank):
         x = torch.randn(length, generator=generator)
-        streamed.run(lambda number, x=x: streamed.values[streamed.buckets[number]].copy_(x[streamed.buckets[number]]))
+        streamed.run(weight, lambda n, x=x: (x[streamed.buckets[n]], reference.error[streamed.buckets[n]]))
+        x.mul_(weight)
         reference(x) if codec else link.allreduce(x, "mean")
         assert torch.equal(streamed.values, x)
         assert torch.equal(streamed.residual, reference.error)

@@ -381,7 +381,7 @@ def joining_site():
 
 
 def early_site():
-    """Run as the site RANK of exact steps that leave during the backward pass if EARLY is set, and otherwise after it."""
+    """Run as the site RANK of exact steps, which leave during the backward pass only if EARLY is set."""
     from anabranch.integrations.spread import exact
 
     dtype, strategy, scale = json.loads(os.environ["CASE"])

@@ -16,11 +16,11 @@ from time_limits import scale_timeout
 from torch.utils.data import DataLoader
 
 import anabranch
+from anabranch.comm.compression import streamed_mean
 from anabranch.errors import DivergedError, StorageError, UsageError
 from anabranch.integrations.spread import autosave, directory
 from anabranch.sites import system
 from anabranch.sites.protocol import transfer
-from anabranch.strategies.multisite import gradient_exchange
 
 pytestmark = pytest.mark.slow
 ignore_notices = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -304,15 +304,15 @@ def scale_steps():
 
 
 def test_lack_of_memory_in_an_exchange_is_raised_as_itself_after_saving(relay, tmp_path, monkeypatch, recwarn):
-    def gather(out, x, *rest):
-        return torch.empty(1 << 60, dtype=torch.uint8) if x.data_ptr() in failing else real_gather(out, x, *rest)
+    def weigh(x, *rest):
+        return torch.empty(1 << 60, dtype=torch.uint8) if x.data_ptr() in failing else real_weigh(x, *rest)
 
     def watch(replica, *_):
         if replica.steps == 3:
             failing.append(replica._runners[0]._loop.gradients.gather().data_ptr())
 
-    failing, real_gather = [], gradient_exchange.gather_slices
-    monkeypatch.setattr(gradient_exchange, "gather_slices", gather)
+    failing, real_weigh = [], streamed_mean.weigh
+    monkeypatch.setattr(streamed_mean, "weigh", weigh)
     monkeypatch.setattr("anabranch.integrations.spread.exact.can_send_early", lambda *_: False)
     east, west = start_in_turn(relay, {"start_sites": 2}, {"on_batch": watch, "out": tmp_path / "out"})
     with pytest.raises(RuntimeError, match="memory"):

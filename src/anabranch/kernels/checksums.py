@@ -4,27 +4,31 @@ import numpy as np
 
 from anabranch.kernels.kernel import Array, compiled
 
-_TILE = 4096  # words that stay in the first cache between the two loops
-_SCATTER = np.uint32(0x9E3779B1)
+_TILE = 1024  # elements, which stay in the first cache between the two loops
+_FACTORS = np.random.PCG64(0).random_raw(2 * _TILE).astype(np.uint32) | np.uint32(1)
+_SCATTER = np.uint64(0x9E3779B97F4A7C15)  # odd, so that a product loses no bit
+_EXPONENT_SHIFT = np.uint32(23)
 
 
 @compiled
 def summarize_values(x: Array, words: Array) -> tuple[int, float, float]:
     """Return a checksum of the flat array `x`, the sum of its squares, and its sum. `words` is `x` viewed as uint32.
 
-    Each word is multiplied by an odd number that depends on its position, so a change of any single one shows.
+    Each word is multiplied by an odd number that depends on its position, so a change of any single one shows. Changes
+    of the highest bits would easily cancel in that sum, so those have a second one.
     """
     checksum = np.uint64(0)
     square = 0.0
     total = 0.0
     for start in range(0, len(x), _TILE):
         values = x[start : start + _TILE]
-        first = start * (len(words) // len(x))
-        bits = words[first : first + len(values) * (len(words) // len(x))]
+        bits = words[start * (len(words) // len(x)) :][: len(values) * (len(words) // len(x))]
+        whole = np.uint32(0)
+        highest = np.uint32(0)
         for i in range(len(bits)):
-            factor = np.uint32(np.uint32(first + i) * _SCATTER)
-            factor = np.uint32(factor ^ factor >> np.uint32(15) | np.uint32(1))
-            checksum += np.uint64(bits[i]) * np.uint64(factor)
+            whole = np.uint32(whole + np.uint32(bits[i] * _FACTORS[i]))
+            highest = np.uint32(highest + np.uint32(np.uint32(bits[i] >> _EXPONENT_SHIFT) * _FACTORS[i]))
+        checksum = checksum * _SCATTER + (np.uint64(highest) << np.uint64(32) | np.uint64(whole))
         tile_square = x.dtype.type(0)
         tile_total = x.dtype.type(0)
         for i in range(len(values)):

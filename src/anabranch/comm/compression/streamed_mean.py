@@ -24,27 +24,36 @@ LEAST_BUCKET = REGION
 
 _TAG = SizedTag(116)
 _FEW_BUCKETS = 8  # A short tensor gets no more, since each message costs the relay some time.
-_MAX_MESSAGES = 64  # to each peer
+_MAX_BUCKETS = 32
 
 
 def split_into_buckets(length: int, *, is_pair: bool) -> list[slice]:
     """Return the buckets of a tensor of that `length`, in the order in which they leave: from the last to the first."""
     unit = LEAST_BUCKET if is_pair else BLOCK
-    most = _MAX_MESSAGES if is_pair else _MAX_MESSAGES // 2
-    size = unit * max(1, min(length // _FEW_BUCKETS, BLOCK) // unit, -(-length // (most * unit)))
+    size = unit * max(1, min(length // _FEW_BUCKETS, BLOCK) // unit, -(-length // (_MAX_BUCKETS * unit)))
     # The codec's blocks begin again after the rest at the start of the tensor.
     rest = length % (choose_bucket_length(length) if is_pair else BLOCK)
     ends = [*range(0, rest, size), *range(rest, length, size), length]
     return [slice(start, stop) for start, stop in pairwise(ends)][::-1]
 
 
+def weigh(x: Tensor, weight: float, out: Tensor) -> None:
+    """Store `x` times `weight` in `out`. A weight of 0 gives zeros even if `x` is not finite."""
+    if not weight:
+        out.zero_()
+    elif weight == 1:
+        out.copy_(x)
+    else:
+        torch.mul(x, weight, out=out)
+
+
 class StreamedMean:
-    """The mean of the flat host tensor `values` over the ranks of `link`, which `run` computes in place.
+    """The weighted mean over the ranks of `link`, which `run` stores in the flat host tensor `values`.
 
     Two ranks send each other whole buckets if this `is_pair`. Otherwise each rank averages a chunk of every bucket.
 
     Attributes:
-        residual: The residual of `codec`, which `run` updates in place, or an empty tensor.
+        residual: The residual of `codec` after `run`, or an empty tensor.
         buckets: The slices of both tensors, in the order in which they leave.
         messages: The compressed mean, in the form of `BucketedMean.keep_messages`. A pair has none.
     """
@@ -54,6 +63,7 @@ class StreamedMean:
         self.residual = torch.empty(len(values) if codec else 0, dtype=values.dtype, device="cpu")
         self.buckets = split_into_buckets(len(values), is_pair=is_pair)
         self.messages = dict[int, tuple[int, Tensor]]()
+        self._is_pair = is_pair
         self._can_poll = link.can_poll
         self._transfers: list[_PairBucket | _LastingBucket]
         if is_pair:
@@ -62,10 +72,16 @@ class StreamedMean:
         else:
             self._transfers = [_LastingBucket(link, each, codec, self.messages) for each in self.buckets]
 
-    def run(self, fill: Callable[[int], None]) -> None:
-        """Average `values`. Collective. `fill` must prepare the values and the residual of the bucket with a number.
+    @property
+    def inputs(self) -> Tensor:
+        """The memory from which `run` takes its input without a copy."""
+        return self.residual if self._is_pair and len(self.residual) else self.values
 
-        Until the last has been filled, it waits for nothing else.
+    def run(self, weight: float, read: Callable[[int], tuple[Tensor, Tensor]]) -> None:
+        """Average this rank's input times `weight`. Collective.
+
+        `read` returns the input and the earlier residual of the bucket with a number. Both stay unchanged, unless the
+        input is that bucket of `values` or `inputs`. Until the last bucket has been read, this waits for nothing else.
         """
         transfers = self._transfers
         served = 0
@@ -80,8 +96,7 @@ class StreamedMean:
         for transfer in transfers:
             transfer.expect(self.values)
         for number, transfer in enumerate(transfers):
-            fill(number)
-            transfer.begin(self.values, self.residual)
+            transfer.send(*read(number), weight, self.residual)
             while self._can_poll and served <= number and transfers[served].try_serve():
                 served += 1
             finish_arrived()
@@ -106,6 +121,12 @@ class _LastingBucket(ChunkedBucket):
         self._taken = 0
         super().expect(x)
 
+    def send(self, x: Tensor, earlier: Tensor, weight: float, residual: Tensor) -> None:
+        weigh(x, weight, self._x[self.start : self.stop])
+        if self._codec:
+            residual[self.start : self.stop] = earlier
+        self.begin(self._x, residual)
+
     def _allocate(self, rank: int) -> Tensor:
         if self._taken == len(self._memory):
             self._memory.append(super()._allocate(rank))
@@ -129,12 +150,13 @@ class _PairBucket:
     def expect(self, _: Tensor) -> None:
         self._requests = RequestGroup([self._link.irecv(self._received, 1 - self._link.rank, _TAG)])
 
-    def begin(self, _: Tensor, residual: Tensor) -> None:
-        if self._codec:
-            self._codec.encode(self._values, residual[self._span], self._sent)
+    def send(self, x: Tensor, earlier: Tensor, weight: float, residual: Tensor) -> None:
+        if self._codec:  # A codec adds its two inputs and overwrites the second, so this order saves a copy.
+            weigh(x, weight, following := residual[self._span])
+            self._codec.encode(earlier, following, self._sent)
+        else:
+            weigh(x, weight, self._values)
         self._requests = RequestGroup([self._requests, self._link.isend(self._sent, 1 - self._link.rank, _TAG)])
-        if self._codec:  # Both ranks must add the same numbers.
-            self._codec.decode(self._sent, self._values)
 
     def try_serve(self) -> bool:
         return True
@@ -148,5 +170,6 @@ class _PairBucket:
     def wait_for_means(self) -> None:
         self._requests.wait()
         if self._codec:
+            self._codec.decode(self._sent, self._values)  # Both ranks must add the same numbers.
             self._codec.decode(self._received, self._other)
         divide(self._values.add_(self._other), 2)

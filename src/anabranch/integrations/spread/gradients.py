@@ -89,6 +89,8 @@ class FlatGradients:
 
     def _capture(self, index: int, parameter: Tensor) -> None:
         gradient = parameter.grad
+        if self._slots and self._slots[index].is_view(gradient):  # An earlier pass of this step has moved it.
+            return
         if type(gradient) is not Tensor or not _is_plain(gradient) or torch.is_inference_mode_enabled():
             return
         self._allocate()
@@ -117,6 +119,10 @@ class _Slot:
             self._make_view()
         assert self._view is not None
         return self._view
+
+    def is_view(self, gradient: Tensor | None) -> bool:
+        """Return whether `gradient` is the view of this slice. It may have been given other memory since."""
+        return gradient is self._view
 
     def holds(self, gradient: Tensor | None) -> bool:
         """Return whether `gradient` already occupies this parameter's slice of the flat gradient tensor."""

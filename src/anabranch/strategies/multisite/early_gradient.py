@@ -19,7 +19,7 @@ from torch import Tensor
 from anabranch.comm.compression.streamed_mean import StreamedMean
 from anabranch.sites import EarlyExchange, LinkError
 from anabranch.strategies.multisite.checksums import Sums, has_kernel, summarize
-from anabranch.strategies.multisite.mean_parts import MeanPart, gather_slices
+from anabranch.strategies.multisite.mean_parts import MeanPart
 
 _CHECK_SECONDS = 0.1
 _PIECE = 1 << 20  # A GPU converts that many elements at once on their way to the host.
@@ -53,6 +53,7 @@ class EarlyGradient:
         self._residual = residual
         self._scale = None if scale is None else scale.to("cpu", non_blocking=True)
         self._stream = stream
+        self._inputs = mean.values if stream else mean.inputs  # Only the values are pinned.
         self._by_kernel = has_kernel(mean.values)
         self._missing = [each.stop - each.start for each in mean.buckets]
         self._uncopied = list[tuple[slice, Tensor | None]]()
@@ -93,7 +94,7 @@ class EarlyGradient:
         """Copy the gradients that have come since the last call. From a GPU, return the event at which that ends."""
         with self._on_side_stream():
             for span, gradient in self._uncopied:
-                self._copy_gradient(self._mean.values[span], gradient)
+                self._copy_gradient(self._inputs[span], gradient)
         self._uncopied.clear()
         if self._stream is None:
             return None
@@ -156,26 +157,23 @@ class EarlyGradient:
     def _run(self) -> list[MeanPart]:
         mean = self._mean
         try:
-            mean.run(self._fill)
+            mean.run(self._exchange.weight, self._read)
         finally:
             self._final = None
         return [MeanPart([slice(0, len(mean.values))], mean.values, mean.residual, mean.messages)]
 
-    def _fill(self, number: int) -> None:
+    def _read(self, number: int) -> tuple[Tensor, Tensor]:
         bucket = self._mean.buckets[number]
-        values = self._mean.values[bucket]
-        if len(self._residual):
-            self._mean.residual[bucket] = self._residual[bucket]
+        values = self._inputs[bucket]
         self._wait_until(lambda: number < len(self._copied) or self._is_sealed)
         if number < len(self._copied):
             self._check_in(values, self._copied[number])
-        elif self._final is None:
-            values.zero_()
         else:
-            gather_slices(values, self._final, [bucket], self._exchange.weight)
+            values = values.zero_() if self._final is None else self._final[bucket]
+        return values, self._residual[bucket]
 
     def _check_in(self, values: Tensor, event: "torch.cuda.Event | None") -> None:
-        """Take the checksum of the `values` that the backward pass has written, and weight them."""
+        """Take the checksum of the `values` that the backward pass has written."""
         if event:
             event.synchronize()
         if self._scale is not None:
@@ -183,8 +181,6 @@ class EarlyGradient:
         self._checksums.append(summarize(values, by_kernel=self._by_kernel)[0])
         if self._is_sealed:
             self._notify()
-        if self._exchange.weight != 1:
-            values.mul_(self._exchange.weight)
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         with self._changed:

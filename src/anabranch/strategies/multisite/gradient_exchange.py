@@ -19,7 +19,6 @@ from anabranch.strategies.multisite.mean_parts import (
     Staged,
     allocate_flat,
     compress_alone,
-    gather_slices,
     iter_overlaps,
     make_mean,
     weigh_slices,
@@ -100,7 +99,7 @@ class GradientExchange:
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         buffers = self._find_buffers(exchange.mesh, self._get_compress())
         [mean] = exchange.mesh.map(lambda route: self._find_mean(buffers, route, [slice(0, len(like))], like.dtype))
-        self._early = EarlyGradient(exchange, mean, self._residual[: len(mean.residual)], scale, self._stream)
+        self._early = EarlyGradient(exchange, mean, self._residual, scale, self._stream)
         return self._early
 
     def seal(self, gradient: Tensor) -> SealedGradient:
@@ -164,18 +163,17 @@ class GradientExchange:
         if not (bounds and bounds[-1][1]):
             return MeanPart(slices, x[:0], x[:0])
         mean = self._find_mean(buffers, route, slices, x.dtype)
+        residual = self._residual if len(mean.residual) else x[:0]
 
-        def fill(number: int) -> None:
+        def read(number: int) -> tuple[Tensor, Tensor]:
             bucket = mean.buckets[number]
             sources = [
                 slice(slices[index].start + start - bounds[index][0], slices[index].start + stop - bounds[index][0])
                 for index, start, stop in iter_overlaps(bounds, bucket.start, bucket.stop)
             ]
-            gather_slices(mean.values[bucket], x, sources, weight)
-            if len(mean.residual):
-                gather_slices(mean.residual[bucket], self._residual, sources)
+            return _join_slices(x, sources), _join_slices(residual, sources)
 
-        mean.run(fill)
+        mean.run(weight, read)
         return MeanPart(slices, mean.values, mean.residual, mean.messages)
 
     def _forward(self, parts: Sequence[MeanPart], length: int) -> Mean:
@@ -219,3 +217,7 @@ class GradientExchange:
         self._residual.set_(mean.residual)
         mean.residual = earlier
         return True
+
+
+def _join_slices(x: Tensor, slices: Sequence[slice]) -> Tensor:
+    return x[slices[0]] if len(slices) == 1 else torch.cat([x[each] for each in slices])

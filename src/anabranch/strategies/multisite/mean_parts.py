@@ -12,6 +12,7 @@ from torch import Tensor
 
 from anabranch.comm.compression import Codec
 from anabranch.comm.compression.chunks import split_into_blocks
+from anabranch.comm.compression.streamed_mean import weigh
 from anabranch.sites import Mean, Replay, SiteProcesses
 
 
@@ -136,12 +137,7 @@ def allocate_flat(length: int, dtype: torch.dtype) -> Tensor:
 def gather_slices(out: Tensor, x: Tensor, slices: Sequence[slice], factor: float = 1) -> Tensor:
     """Fill `out` with the `slices` of `x` times `factor`, and return it."""
     for target, source in _pair_slices(out, x, slices):
-        if factor == 1:
-            target.copy_(source)
-        elif not factor:  # The input may not be finite.
-            target.zero_()
-        else:
-            torch.mul(source, factor, out=target)
+        weigh(source, factor, target)
     return out
 
 
