@@ -21,7 +21,6 @@ import argparse
 import gzip
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
@@ -39,13 +38,14 @@ from anabranch.utils.plotting import BLUE, REFERENCE_COLOR, styled_figure
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from candidates import fine_tuning_job
 from candidates.fine_tuning_job import ALONE, BATCHES, OURS, UNEQUAL, Run
+from harness.commands import ANABRANCH, start_command, start_hosted, wait_for_commands
 from harness.environments import install_flower, install_torchft
 from harness.flower_site import host_flower
 from harness.hosted_runs import Link, host_lighthouse
 from harness.language_runs import cut_examples, read_files
 from harness.results import Results
 from harness.rig import add_rig_option
-from harness.sites import Hosts, open_hosts, wait_until
+from harness.sites import Hosts, open_hosts
 
 MODELS = {"lora": "distilbert/distilgpt2", "vision": "facebook/dinov2-small", "small": ""}
 RATES = {"lora": 0.008, "vision": 1.25e-5, "small": 0.002}
@@ -53,7 +53,6 @@ STEPS = {"lora": 40, "vision": 40, "small": 120}
 LENGTHS = {"lora": 32, "small": 128}
 VARIANTS = {"DDP": ((32,), (16,)), "torchft": ((4, 0), (4, 1), (8, 4)), "Flower": ((2,), (4,), (8,))}
 TEST_WINDOWS, PIXELS, TEST_IMAGES = 128, 56, 1000
-_ANABRANCH = (sys.executable, "-m", "anabranch")
 _CLEARLY_FASTER = 1.05
 _WINDOW = 8
 
@@ -92,15 +91,6 @@ def prepare_command(run: Run, data: list[Any], folder: Path) -> list[str]:
     return [sys.executable, fine_tuning_job.__file__, json.dumps(run), str(folder / "data.pt")]
 
 
-def start_command(hosts: Hosts, host: int, command: list[str]) -> int:
-    def execute() -> None:
-        (hosts.folder / str(host)).mkdir()
-        os.chdir(hosts.folder / str(host))
-        os.execve(command[0], command, os.environ | {"no_proxy": "*"})
-
-    return hosts.start(host, "sites", execute)
-
-
 def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str) -> list[int]:
     """Start the command `job` at each site, and return the processes. The last host has any server."""
     if run.sites == ALONE:
@@ -111,16 +101,7 @@ def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str) -> list[i
         hosts.start(1, "sites", partial(host_flower, hosts.coordinator, 2, run.steps // run.variant[0]))
     if run.sites in VARIANTS:
         return [start_command(hosts, 1 - site, [*job, str(site), hosts.coordinator]) for site in range(2)]
-    options = ["--no-check", "--strategy", strategy, "--start-sites", "2", "--address", hosts.coordinator]
-    first = start_command(hosts, 1, [*_ANABRANCH, "host", *options, "--", *job, "0"])
-    log = hosts.folder / "sites.log"
-
-    def find_token() -> re.Match[str] | None:
-        return re.search(r"anabranch join (\S+)\n", log.read_text(encoding="utf-8") if log.exists() else "")
-
-    if not wait_until(find_token, 120):
-        raise SystemExit(f"The host has printed no token:\n{log.read_text(encoding='utf-8')}")
-    return [first, start_command(hosts, 0, [*_ANABRANCH, "join", find_token()[1], "--", *job, "1"])]
+    return start_hosted(hosts, [[*job, "0"], [*job, "1"]], ["--strategy", strategy])
 
 
 def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str) -> dict[str, float]:
@@ -128,15 +109,7 @@ def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str) -> 
     with open_hosts(count, link.rig if count > 1 else None, link.mbit, link.delay_ms) as hosts:
         job = prepare_command(run, data, hosts.folder)
         launched = time.monotonic()
-        running = set(start_sites(run, hosts, job, strategy))
-
-        def has_ended() -> bool:
-            time.sleep(0.1)
-            codes = {process: hosts.poll(process) for process in running}
-            running.difference_update(process for process, code in codes.items() if code is not None)
-            return not running or any(codes.values())
-
-        wait_until(has_ended, 3600)
+        wait_for_commands(hosts, start_sites(run, hosts, job, strategy))
         exited = time.monotonic()
         log.write_bytes((hosts.folder / "sites.log").read_bytes())
         sites = [json.loads(path.read_text(encoding="utf-8")) for path in sorted(hosts.folder.glob("?.json"))]
@@ -153,7 +126,7 @@ def predict(run: Run, data: list[Any], link: Link) -> dict[str, float]:
     """Return the speed-up of two sites' steps that `anabranch check` predicts, and the check's own seconds."""
     with tempfile.TemporaryDirectory() as folder:
         options = [f"--upload={link.mbit}Mbit/s", f"--latency={link.delay_ms}ms"] if link.rig else []
-        command = [*_ANABRANCH, "check", "--json", *options, "--", *prepare_command(run, data, Path(folder)), "0"]
+        command = [*ANABRANCH, "check", "--json", *options, "--", *prepare_command(run, data, Path(folder)), "0"]
         began = time.monotonic()
         output = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, check=True).stdout
     return {"speed-up": json.loads(output)["predictions"][0]["speedup"], "seconds": time.monotonic() - began}

@@ -1,0 +1,145 @@
+"""Measure the steps of a paced fine-tuning of a GPU's size on several sites, beside DDP with and without bfloat16.
+
+    python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; an hour; continues if it is stopped
+    python benchmarks/sites/paced_steps.py --rig --rows gigabit --repeats 1 --no-ddp
+    python benchmarks/sites/paced_steps.py --rows gigabit --scale 0.05    # on loopback, with a smaller job
+
+The job is `candidates/paced_job.py`, whose layers sleep where a GPU would compute. The sites run it under `anabranch
+host --no-check` and `anabranch join`. A figure is the speed-up of the later half of the steps over one machine's, as
+the median of the repeats. The first repeat of `auto` takes --steps, to show whether it keeps its choice. DDP runs once,
+since its link decides its time.
+"""
+
+import argparse
+import json
+import os
+import re
+import statistics
+import sys
+import tempfile
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from candidates import paced_job
+from candidates.paced_job import Job
+from harness.commands import start_command, start_hosted, wait_for_commands
+from harness.results import Results
+from harness.rig import add_rig_option
+from harness.sites import Hosts, open_hosts
+
+_PLAIN_STEPS = 6  # of one machine and of DDP, which are steady from their third
+_SETTLED_STEPS = {"allreduce": 10, "auto": 18}
+
+
+class Row(NamedTuple):
+    """A `job` on that many `sites` with links of `mbit`. One of them `is_busy`, or none."""
+
+    title: str
+    job: Job = Job()
+    mbit: float = 1000
+    sites: int = 2
+    strategy: str = "auto"
+    is_busy: bool = False
+    has_ddp: bool = True
+
+
+ROWS = {
+    "uncompressed": Row("40M weights, 4 s, `allreduce`", strategy="allreduce"),
+    "gigabit": Row("40M weights, 4 s"),
+    "loop": Row("the same in a plain loop", Job(is_loop=True), has_ddp=False),
+    "busy": Row("the same with a busy site", is_busy=True, has_ddp=False),
+    "300": Row("40M weights, 4 s", mbit=300),
+    "20": Row("40M weights, 4 s", mbit=20, has_ddp=False),
+    "short": Row("33M weights in 448 tensors, 1.5 s", Job(33_000_000, 448, 1.5)),
+    "four": Row(
+        "four sites, 40M weights, 8 s, `fp4`",
+        Job(seconds=8, microbatches=8),
+        sites=4,
+        strategy="allreduce --compress fp4",
+    ),
+}
+
+
+def start_job(hosts: Hosts, job: Job, row: Row | None) -> list[int]:
+    """Start `job` at the sites of `row`, or without one alone or under DDP."""
+
+    def make_command(number: int, *arguments: str, is_busy: bool = False) -> list[str]:
+        result = hosts.folder / f"{number}.json"
+        return [sys.executable, paced_job.__file__, json.dumps(job._replace(is_busy=is_busy)), str(result), *arguments]
+
+    if row is None:
+        commands = [make_command(rank, str(rank), hosts.coordinator) for rank in range(job.ranks)]
+        return [start_command(hosts, job.ranks - 1 - rank, command) for rank, command in enumerate(commands)]
+    commands = [make_command(site, "site", is_busy=row.is_busy and site == 1) for site in range(row.sites)]
+    return start_hosted(hosts, commands, ["--send-nothing", "--strategy", *row.strategy.split()])
+
+
+def measure(job: Job, row: Row | None, rig: Path | None, mbit: float, log: Path) -> dict[str, Any]:
+    """Return the seconds of a late step, and the kinds of steps that `auto` has chosen in turn."""
+    count = row.sites if row else job.ranks
+    with open_hosts(count, rig if count > 1 else None, mbit, 0) as hosts:
+        wait_for_commands(hosts, start_job(hosts, job, row))
+        output = (hosts.folder / "sites.log").read_text(encoding="utf-8")
+        log.write_text(output, encoding="utf-8")
+        if len(list(hosts.folder.glob("?.json"))) < count:
+            raise SystemExit(f"{job} has failed. See {log}.")
+        ends = json.loads((hosts.folder / "0.json").read_text(encoding="utf-8"))
+    steps = [end - start for start, end in pairwise(ends)]
+    said = re.findall(r"chosen (local|exact) steps(?: with compressed gradients \((\w+)\))?", " ".join(output.split()))
+    choices = [codec or ("none" if kind == "exact" else "local steps") for kind, codec in said]
+    # The last step also ends the job.
+    return {"seconds": round(statistics.fmean(steps[len(steps) // 2 : -1]), 4), "choices": list(dict.fromkeys(choices))}
+
+
+def measure_row(name: str, options: argparse.Namespace) -> str:
+    """Return the line of the table for the row with that `name`."""
+    row = ROWS[name]
+    job = row.job._replace(weights=round(row.job.weights * options.scale), seconds=row.job.seconds * options.scale)
+    results = Results(options.out / "steps.jsonl")
+
+    def get(title: str, job: Job, row: Row | None, mbit: float, repeat: int) -> dict[str, Any]:
+        key = f"{job} as {row} at {mbit if options.rig else 'loopback'}, repeat {repeat}"
+        log = options.out / f"{name}, {title} {repeat}.log"
+        return results.get(key, f"{name}, {title}", partial(measure, job, row, options.rig, mbit, log))
+
+    alone = []
+    shared = []
+    for repeat in range(options.repeats):  # The runs of a ratio follow each other, because the machine's speed drifts.
+        steps = options.steps if row.strategy == "auto" and not repeat else _SETTLED_STEPS[row.strategy.split()[0]]
+        alone.append(get("one machine", job._replace(steps=_PLAIN_STEPS), None, 0, repeat)["seconds"])
+        shared.append(get("sites", job._replace(steps=min(steps, options.steps)), row, row.mbit, repeat))
+    ratios = sorted(one / each["seconds"] for one, each in zip(alone, shared, strict=True))
+    cells = [row.title, f"{row.mbit:,.0f}" if options.rig else "loopback"]
+    cells.append(f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+    cells.append(" or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared)))
+    for hook in (False, True):
+        ddp = job._replace(steps=_PLAIN_STEPS, ranks=row.sites, hook=hook)
+        title = "DDP in bfloat16" if hook else "DDP"
+        is_run = row.has_ddp and options.ddp
+        cells.append(f"{alone[-1] / get(title, ddp, None, row.mbit, 0)['seconds']:.2f}" if is_run else "")
+    return f"| {' | '.join(cells)} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add_rig_option(parser)
+    parser.add_argument("--out", type=Path, help="Directory for the results and the logs. Default: a temporary one.")
+    parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(ROWS))
+    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=60, help="Of the longest run. Default: 60.")
+    parser.add_argument("--scale", type=float, default=1, help="A factor on the weights and the seconds of each job.")
+    parser.add_argument("--no-ddp", dest="ddp", action="store_false")
+    options = parser.parse_args()
+    os.environ["OMP_NUM_THREADS"] = "1"
+    options.out = options.out or Path(tempfile.mkdtemp(prefix="paced-steps-"))
+    options.out.mkdir(parents=True, exist_ok=True)
+    lines = [measure_row(name, options) for name in options.rows]
+    print("\n| paced job | Mbit/s | Anabranch (range) | choice of `auto` | DDP | DDP in bfloat16 |")
+    print("|---|---:|---:|---|---:|---:|", *lines, sep="\n")
+
+
+if __name__ == "__main__":
+    main()
