@@ -24,8 +24,9 @@ With `--split-batches`, the jobs are runs of `fit` with AdamW, whose first site 
 They are not replayed. Instead, the shares of sites that have trained on from a round must add up to the batch, and all
 sites must end with the same weights.
 
-With `--exact`, the jobs use `allreduce` with AdamW and clipping, and one torch optimizer replays them. The last is a
-run of `fit` with split batches, and is checked as those are.
+With `--exact`, the jobs use `allreduce` with AdamW and clipping, and one torch optimizer replays them. Their gradients
+leave from the backward pass in small buckets, and a fault "in a synchronization" comes while those travel. The last job
+is a run of `fit` with split batches, and is checked as those are.
 """
 
 import argparse
@@ -54,8 +55,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 import anabranch
+from anabranch.comm.compression import streamed_mean
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
+from anabranch.sites.protocol.exchange import Exchanger
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.training.run_directory import list_checkpoints
@@ -120,9 +123,11 @@ SPLIT_JOBS = tuple(
 )
 EXACT_JOBS = (
     *(JobSpec("allreduce", shards, min_replicas, 1.0, 0.0) for shards, min_replicas in ((1, 1), (1, 2), (0, 1))),
+    JobSpec("allreduce --compress bf16", 1, 1, 1.0, 0.0),
     JobSpec("allreduce --compress fp4", 1, 2, 1.0, 0.0, is_split=True),
 )
 SPLIT_BATCH, CLIP_NORM, ADAM_RATE = 24, 1.0, 0.001
+BUCKET, BUCKET_SECONDS = 2048, 0.002
 
 
 def make_model() -> nn.Linear:
@@ -170,6 +175,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
     optimizer, pointer = torch.optim.SGD(model.parameters(), RATE), hosts.folder / f"{name}.complete"
     if spec.is_exact:
         optimizer = torch.optim.AdamW(model.parameters(), ADAM_RATE)
+        spread_buckets(write)
     options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas, "examples_per_step": batch}
     options |= {} if spec.shards else {"deadline": 0.01}
     options |= {} if spec.strategy == "auto" or spec.is_exact else {"every": EVERY}
@@ -187,6 +193,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
             shared.phases[number] = SYNCHRONIZING if (step + 1) % (EVERY >> spec.delay) == 0 else TRAINING
             if spec.is_exact:
                 shared.phases[number] = SYNCHRONIZING
+                time.sleep(3 * BUCKET_SECONDS)  # Half of the buckets leave before the step.
                 replica.average_gradients()
                 nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
             optimizer.step()
@@ -292,6 +299,25 @@ def instrument(write: Callable[[dict[str, Any]], None], phase: Tensor) -> Callab
     Membership._log, transfer.StateReceiver._receive_state = log_and_write, show_and_receive
     ElasticGroup.attach = write_and_attach
     return lambda: groups[-1]
+
+
+def spread_buckets(write: Callable[[dict[str, Any]], None]) -> None:
+    """Send the small gradient as a large one leaves, in several buckets. Log the rounds that have begun early."""
+    run = streamed_mean.StreamedMean.run
+    note_commit = Exchanger.note_commit
+
+    def run_slowly(self: streamed_mean.StreamedMean, weight: float, read: Callable[[int], Any]) -> None:
+        run(self, weight, lambda number: time.sleep(BUCKET_SECONDS) or read(number))
+
+    def note_and_write(self: Exchanger, job: Any, ballot: Any) -> None:
+        if ballot.is_early:
+            write({"kind": "early", "id": job.position.history})
+        note_commit(self, job, ballot)
+
+    streamed_mean.BLOCK = BUCKET
+    streamed_mean.LEAST_BUCKET = BUCKET
+    streamed_mean.StreamedMean.run = run_slowly
+    Exchanger.note_commit = note_and_write
 
 
 def save(replica: anabranch.Spread, optimizer: torch.optim.Optimizer, pointer: Path, rank: int, identity: int) -> None:
@@ -623,13 +649,17 @@ def main() -> int:
             problems, rounds, error = check_log(spec, hosts.folder / "rounds.jsonl", int(controller.shared.limit))
             lines = (hosts.folder / "rounds.jsonl").read_text(encoding="utf-8").splitlines()
             entries = [entry for entry in map(json.loads, lines) if entry["kind"] == "round"]
+            early_rounds = len({entry["id"] for entry in map(json.loads, lines) if entry["kind"] == "early"})
             partial_rounds = len({x["id"] for x in entries if any(work[0] < 1 for work in x["work"].values())})
+        if spec.is_exact and spec.shards and not spec.is_split and early_rounds < rounds / 2:
+            problems.append(f"Only {early_rounds} rounds have begun in the backward pass.")
         faults += controller.faults
         failed |= bool(problems := controller.problems + problems)
         replay = "no replay" if error is None else f"replay off by {error:.1g}"
         print(f"{spec.strategy}, {spec.shards or '1 to 3'} per site, min_replicas={spec.min_replicas}")
         counts = f"{controller.faults.total()} faults, {controller.empty_disks} empty disks, {rounds} rounds"
         counts += f" ({partial_rounds} cut short)" if partial_rounds and not spec.is_split else ""
+        counts += f" ({early_rounds} begun early)" if early_rounds else ""
         print(f"  {counts}, {replay}, {time.monotonic() - began:.0f} s")
         print(*(f"  FAILED: {problem}\n" for problem in problems[:5]), sep="", end="", flush=True)
     print(f"{faults.total()} faults:", *(f"  {count:3} {kind}" for kind, count in sorted(faults.items())), sep="\n")
