@@ -1,10 +1,21 @@
 """The rule by which `auto` chooses between exact and local steps."""
 
+import random
+from itertools import groupby
+
 import pytest
 
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
 from anabranch.strategies.multisite.tuner import Review, Sample, estimate_round_trip, measure_round
-from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, guess_link, predict_step_seconds
+from anabranch.strategies.sync.choice import (
+    Choice,
+    Conditions,
+    choose,
+    choose_trial,
+    guess_link,
+    predict_step_seconds,
+    predict_wait,
+)
 
 HOUSE = Conditions(150_000, 2, 1.5, 0.01, 1e8, 1000, "adamw", is_split=True, may_be_exact=True)
 DISTANT = {"latency": 0.1, "bytes_per_second": 2.5e6}
@@ -18,7 +29,7 @@ TRAINER_ON_LOOPBACK = {"weights": 1_400_000, "step_seconds": 0.38, "bytes_per_se
         ({}, {"compress": "int8"}, "allreduce --compress int8"),
         (DISTANT | {"sites": 8}, {}, "allreduce --compress int8"),
         (DISTANT | {"sites": 8, "weights": 1_500_000}, {}, "allreduce --compress fp4"),
-        (DISTANT | {"step_seconds": 1.8}, {}, "allreduce --compress int8"),
+        (DISTANT | {"step_seconds": 1.8}, {}, "allreduce --compress bf16"),
         (TRAINER_ON_LOOPBACK, {}, "allreduce --compress none"),
         (DISTANT | {"sites": 8, "optimizer": "muon"}, {}, "allreduce --compress int8"),
         (DISTANT | {"weights": 10**8}, {}, "streaming"),
@@ -51,7 +62,7 @@ def test_codec_stays_although_its_small_messages_make_the_link_seem_faster():
     for _ in range(100):
         choice = review.add(Sample(2.0, 0.11, 2.5e6 if choice.compress == "none" else 4e6), choice) or choice
         codecs.append(choice.compress)
-    assert set(codecs[3:]) == {"int8"}
+    assert set(codecs[3:]) == {"bf16"}
 
 
 def test_sites_drop_their_codec_when_the_link_has_recovered():
@@ -60,7 +71,7 @@ def test_sites_drop_their_codec_when_the_link_has_recovered():
         choice = review.add(Sample(1.5, 0.01, rate), choice) or choice
         codecs.append(choice.compress)
         assert choice.is_exact
-    assert (codecs[29], codecs[-1]) == ("int8", "none")
+    assert (codecs[29], codecs[-1]) == ("bf16", "none")
 
 
 @pytest.mark.parametrize(
@@ -122,3 +133,53 @@ def test_near_link_is_measured_with_the_least_codec_that_is_cheap(weights, round
 def test_time_of_the_threads_does_not_make_a_near_link_seem_distant(answer_seconds, compress):
     guess = guess_link(HOUSE._replace(weights=1_400_000), estimate_round_trip(*answer_seconds))
     assert choose_trial(guess, {}).compress == compress
+
+
+LORA = HOUSE._replace(weights=40_000_000, step_seconds=2.1, latency=0.005, overlap_seconds=0.6)
+
+
+@pytest.mark.parametrize(
+    ("mbit", "changes", "given", "expected"),
+    [
+        (10_000, {}, {}, "allreduce --compress none"),
+        (1300, {}, {}, "allreduce --compress bf16"),
+        (950, {}, {}, "allreduce --compress int8"),
+        (950, {"overlap_seconds": 1.5}, {}, "allreduce --compress none"),
+        (285, {}, {}, "allreduce --compress fp4"),
+        (400, {"optimizer": "muon"}, {}, "allreduce --compress int8"),
+        (100, {"optimizer": "muon", "must_be_exact": True}, {}, "allreduce --compress int8"),
+        (10_000, {}, {"compress": "fp4"}, "allreduce --compress fp4"),
+        (20, {}, {}, "streaming"),
+    ],
+)
+def test_finest_codec_that_the_backward_pass_nearly_hides_is_chosen(mbit, changes, given, expected):
+    assert choose(LORA._replace(bytes_per_second=mbit * 1e6 / 8, **changes), given).flags.startswith(expected)
+
+
+def follow_link(rates):
+    """Return the codec of each round on a link with these `rates` in Mbit/s, and the rounds that were sent late."""
+    review, choice, codecs, late = Review(LORA, {}), Choice(0, 1, 0, "fp4"), [], []
+    for number, rate in enumerate(rates):
+        link = LORA._replace(bytes_per_second=rate * 1e6 / 8)
+        review.add_overlap(LORA.overlap_seconds)
+        if review.is_measuring:
+            late.append(number)
+            choice = review.add(Sample(link.step_seconds, link.latency, link.bytes_per_second), choice) or choice
+        else:
+            review.add_wait(predict_wait(link, choice), choice)
+        codecs.append(choice.compress)
+    return codecs, late
+
+
+@pytest.mark.parametrize(("mbit", "changes"), [(300, 0), (500, 1), (600, 0), (950, 0), (1100, 0), (2200, 0)])
+def test_noise_of_the_link_changes_a_codec_only_on_the_border_and_never_back(mbit, changes):
+    rng = random.Random(mbit)
+    codecs, late = follow_link([mbit * rng.uniform(0.9, 1.1) for _ in range(600)])
+    assert len(list(groupby(codecs[2:]))) == 1 + changes
+    assert len(late) <= 6 + 4 * changes  # two at the start, and two after each 256
+
+
+def test_hidden_rounds_follow_a_link_that_slows_down_and_recovers():
+    codecs, _ = follow_link([950] * 40 + [300] * 40 + [950] * 300)
+    assert [name for name, _ in groupby(codecs[2:])] == ["int8", "fp4", "int8"]
+    assert codecs[60] == "fp4"
