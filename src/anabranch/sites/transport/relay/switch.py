@@ -1,6 +1,6 @@
 """The forwarding of frames between the lanes of the sites.
 
-A frame is read only once the previous one has been passed on. So a slow receiver slows its senders down, and the
+A frame is taken only once the previous one has been passed on. So a slow receiver slows its senders down, and the
 relay holds no more than the buffers of each connection.
 """
 
