@@ -203,7 +203,7 @@ def test_result_has_the_bits_of_a_mean_at_the_step(
     assert torch.equal(early, late)
 
 
-def test_loop_that_begins_to_clip_its_own_part_is_told_so(relay):
+def test_loop_that_begins_to_clip_its_own_part_gets_a_notice(relay):
     def clip_once(loop):
         if loop.step == 6:
             clip_own_part(loop)

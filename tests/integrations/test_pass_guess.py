@@ -22,8 +22,8 @@ def test_pause_doubles_while_the_guesses_stay_wrong():
     guess, pauses = PassGuess(1, 2), []
     for right_guesses in (0, 0, 3, 20):
         for _ in range(right_guesses):
-            guess.judge(is_right=True)
-        guess.judge(is_right=False)
+            guess.note_result(is_right=True)
+        guess.note_result(is_right=False)
         pauses.append(0)
         while guess.is_paused:
             take_step(guess, 1)

@@ -23,12 +23,12 @@ def summarize_values(x: Array, words: Array) -> tuple[int, float, float]:
     for start in range(0, len(x), _TILE):
         values = x[start : start + _TILE]
         bits = words[start * (len(words) // len(x)) :][: len(values) * (len(words) // len(x))]
-        whole = np.uint32(0)
-        highest = np.uint32(0)
+        all_bits = np.uint32(0)
+        high_bits = np.uint32(0)
         for i in range(len(bits)):
-            whole = np.uint32(whole + np.uint32(bits[i] * _FACTORS[i]))
-            highest = np.uint32(highest + np.uint32(np.uint32(bits[i] >> _EXPONENT_SHIFT) * _FACTORS[i]))
-        checksum = checksum * _SCATTER + (np.uint64(highest) << np.uint64(32) | np.uint64(whole))
+            all_bits = np.uint32(all_bits + np.uint32(bits[i] * _FACTORS[i]))
+            high_bits = np.uint32(high_bits + np.uint32(np.uint32(bits[i] >> _EXPONENT_SHIFT) * _FACTORS[i]))
+        checksum = checksum * _SCATTER + (np.uint64(high_bits) << np.uint64(32) | np.uint64(all_bits))
         tile_square = x.dtype.type(0)
         tile_total = x.dtype.type(0)
         for i in range(len(values)):

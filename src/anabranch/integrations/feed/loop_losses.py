@@ -60,7 +60,7 @@ class LoopLosses:
         self._warn = warn
         self._part: StepPart | None = None
         self._divisor_per_example: float | None = None
-        self._is_compared = False  # whether the exchange will notice a change of the gradients, so that no norm need
+        self._is_compared = False  # whether the exchange will notice a change of the gradients
         self._has_cut_step = False  # whether the last step had a part of a batch, and has not named its tokens
         self.sum_scale = 1.0
         self.has_several = False

@@ -148,7 +148,7 @@ class EarlyBuckets:
         sent = self._sent if is_counted else None
         self._sent = None
         if sent and sent.is_accepted is not None:
-            self._guess.judge(is_right=sent.is_accepted)
+            self._guess.note_result(is_right=sent.is_accepted)
         if self.feed:
             is_changed = bool(sent and sent.is_changed and not self._has_more_passes)
             self.feed.note_comparison(is_compared=bool(sent and sent.is_accepted), is_changed=is_changed)

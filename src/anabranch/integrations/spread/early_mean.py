@@ -91,7 +91,7 @@ class EarlyMean:
         self._checksums = {}
         self._unsent = set(range(len(self._parts)))
         self._is_in_flight = is_valid
-        self._guess.judge(is_right=is_valid)
+        self._guess.note_result(is_right=is_valid)
         if not is_valid:
             self._mean.finish()
 

@@ -10,7 +10,7 @@ _MAX_REPEATS = 3
 
 
 class MeanState(Enum):
-    """What has become of the mean gradient that `average_gradients` gives a loop."""
+    """The state of the mean gradient that `average_gradients` gives a loop."""
 
     NONE = auto()
     GIVEN = auto()  # The loop has the mean, and has not stepped.

@@ -47,7 +47,7 @@ class PassGuess:
         self._passes = [0] * len(self._passes)
         self._steps += 1
 
-    def judge(self, *, is_right: bool) -> None:
+    def note_result(self, *, is_right: bool) -> None:
         """Note whether the gradients that were sent by this guess could be used."""
         if is_right:
             self._right_guesses += 1

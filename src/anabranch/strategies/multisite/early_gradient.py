@@ -22,7 +22,7 @@ from anabranch.strategies.multisite.checksums import Sums, has_kernel, summarize
 from anabranch.strategies.multisite.mean_parts import MeanPart
 
 _CHECK_SECONDS = 0.1
-_PIECE = 1 << 20  # A GPU converts that many elements at once on their way to the host.
+_PIECE = 1 << 20  # A GPU converts that many elements at once when it copies them to the host.
 
 
 class EarlyGradient:
@@ -120,7 +120,7 @@ class EarlyGradient:
         else:
             gradient = gradient.to_dense()
             gradient.record_stream(self._stream)
-            for target, source in zip(out.split(_PIECE), gradient.reshape(-1).split(_PIECE), strict=True):
+            for target, source in zip(torch.split(out, _PIECE), torch.split(gradient.flatten(), _PIECE), strict=True):
                 target.copy_(source, non_blocking=True)
 
     # The step.

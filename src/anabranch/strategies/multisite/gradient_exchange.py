@@ -152,10 +152,10 @@ class GradientExchange:
         self._buffers = None
         if not is_sending:  # A lone site keeps the bits of its gradient, although its weight is not 1.
             return []
-        whole = [slice(0, len(staged.host))]
-        values = weigh_slices(staged.wait(), whole, weight)
+        slices = [slice(0, len(staged.host))]
+        values = weigh_slices(staged.wait(), slices, weight)
         codec = make_codec(compress)
-        return [compress_alone(whole, values, self._residual, codec) if codec else MeanPart(whole, values)]
+        return [compress_alone(slices, values, self._residual, codec) if codec else MeanPart(slices, values)]
 
     def _average_route(self, buffers: _Buffers, x: Tensor, weight: float, route: Route) -> MeanPart:
         slices = route.locate(self.span, len(x))
@@ -214,7 +214,7 @@ class GradientExchange:
         if (mean := next((each for each in means if each.residual is part.residual), None)) is None:
             return False
         earlier = self._residual.detach()
-        self._residual.set_(mean.residual)
+        self._residual.set_(mean.residual)  # type: ignore[call-overload]
         mean.residual = earlier
         return True
 

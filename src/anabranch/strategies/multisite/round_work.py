@@ -41,5 +41,5 @@ class RoundWork:
         self._taken = (self._seconds, self._read_background())
         if earlier is None:
             return 0.0
-        own, others = (now - before for now, before in zip(self._taken, earlier, strict=True))
-        return round(max(0.0, own + others if with_others else own), 5)
+        main, others = (now - before for now, before in zip(self._taken, earlier, strict=True))
+        return round(max(0.0, main + others if with_others else main), 5)

@@ -204,14 +204,14 @@ class _Merge:
         if self._common.device != self._w.device:
             self._common.copy_(self._w)
         elif not self._is_common_shared:
-            self._common.set_(self._w)
+            self._common.set_(self._w)  # type: ignore[call-overload]
             self._is_common_shared = True
         self._chooser.end_round()
         return step
 
     def _separate_common(self) -> None:
         if self._is_common_shared:
-            self._common.set_(self._w.clone())
+            self._common.set_(self._w.clone())  # type: ignore[call-overload]
             self._is_common_shared = False
 
     def after_step(self) -> None:
