@@ -509,6 +509,8 @@ class Membership:
             self._report(f"Site {name} has joined.")
         for warning in self._remarks.iter_warnings(last):
             self._warn(warning)
+        if members != self._members:  # A join or a failure needs more threads than the rounds after it.
+            self._system.keep_threads()
         self._members = members
         if job.is_finished:
             self._round_log.flush()

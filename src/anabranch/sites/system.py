@@ -30,6 +30,7 @@ class System:
         self.thread_seconds = 0.0
         self._lock = threading.Lock()
         self._idle = list[_Inbox]()  # one for each thread that waits for another call
+        self._kept = set[_Inbox]()  # those of the threads that will, including the busy ones
         self._keeper: int | None = None  # the process that keeps its threads. A fork has none of them.
 
     def now(self) -> float:
@@ -45,13 +46,15 @@ class System:
         return threading.Event()
 
     def keep_threads(self) -> None:
-        """Let each thread of `start` wait for a further call, until `release_threads`."""
+        """Let each thread that `start` makes from now on wait for further calls, and release the earlier ones."""
+        self.release_threads()
         self._keeper = os.getpid()
 
     def release_threads(self) -> None:
         """End the idle threads, and the others as soon as their calls return."""
         with self._lock:
             self._keeper = None
+            self._kept.clear()
             while self._idle:
                 self._idle.pop().put(None)
 
@@ -59,9 +62,12 @@ class System:
         """Call `function` in a thread that does not keep the process alive."""
         future = Future[T]()
         with self._lock:
-            inbox = self._idle.pop() if self._idle and self._keeper == os.getpid() else None
-        if inbox is None:
-            inbox = SimpleQueue()
+            is_keeping = self._keeper == os.getpid()
+            is_new = not (is_keeping and self._idle)
+            inbox = _Inbox() if is_new else self._idle.pop()
+            if is_keeping:
+                self._kept.add(inbox)
+        if is_new:
             threading.Thread(target=self._serve, args=(inbox,), daemon=True, name="anabranch sites").start()
         inbox.put((function, future))
         return future
@@ -89,10 +95,10 @@ class System:
         """Offer the thread of `inbox` for the next call, which may come as soon as this one has its result."""
         with self._lock:
             self.thread_seconds += time.thread_time() - began
-            if self._keeper is None:
-                inbox.put(None)
-            else:
+            if inbox in self._kept:
                 self._idle.append(inbox)
+            else:
+                inbox.put(None)
 
     def wait(self, futures: Sequence[Future[Any]], seconds: float | None = None) -> None:
         """Wait until all `futures` are done, but no longer than `seconds`."""

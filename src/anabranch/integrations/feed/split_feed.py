@@ -101,6 +101,7 @@ class SplitFeed(Feed):
         self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
         self._has_stepped = False
+        self._had_tokens = False  # whether the loop has named those of its last step
         self._is_on_trial = False  # whether a trainer's passes may be trials, as before it has counted its part
         self._first_microbatch = 1
         self._reported_count = 0
@@ -288,8 +289,8 @@ class SplitFeed(Feed):
 
     @property
     def may_complete_gradient(self) -> bool:
-        if self._losses:  # The factor of a sum waits until the step.
-            return not self._losses.is_sum
+        if self._losses:  # The factor of a sum waits until the step, and so does a loop's count of its tokens.
+            return not (self._losses.is_sum or self._had_tokens)
         return self.weights.is_last_microbatch and not self._is_on_trial
 
     def preview_count(self) -> Count | None:
@@ -316,6 +317,7 @@ class SplitFeed(Feed):
         if count:
             counter.count_items(count.items, is_total=True)
             counter.count_terms(count.terms)
+        self._had_tokens = self._has_tokens
         self._has_tokens = False
 
     def _drop_undefined_gradient(self) -> bool:

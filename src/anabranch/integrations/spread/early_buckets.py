@@ -131,8 +131,9 @@ class EarlyBuckets:
     def end_passes(self) -> float:
         """End the backward passes of the step that now begins, and return their `Arrival.overlap_seconds`."""
         steps = self._sites.steps
-        if self._work:
-            self._knows_weight = self._work == steps.preview_step(*steps.step_count)
+        work = steps.preview_step(*steps.step_count)
+        if self._work and work.share:  # A step with nothing to count shows nothing about the others.
+            self._knows_weight = self._work == work
         overlap = 0.0
         if self._knows_weight and not self._guess.is_paused:
             self._sites.finish_queued_work()
