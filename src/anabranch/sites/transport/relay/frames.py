@@ -57,12 +57,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         if self._filled - self._start >= size:
             return
         if self._start + size > len(self._memory) or self._start == self._filled:
-            rest = self._memory[self._start : self._filled]
-            if _BUFFERED_FRAMES * size > len(self._memory):
-                self._memory = memoryview(bytearray(_BUFFERED_FRAMES * size))
-            self._memory[: len(rest)] = rest
-            self._start = 0
-            self._filled = len(rest)
+            length = _BUFFERED_FRAMES * size
+            self._move_to(self._memory if length <= len(self._memory) else memoryview(bytearray(length)))
         self._wanted = self._start + size
         while self._filled < self._wanted:
             self._check_open()
@@ -72,6 +68,15 @@ class FrameConnection(asyncio.BufferedProtocol):
                 self._transport.resume_reading()
             await self._has_news.wait()
 
+    def _move_to(self, memory: memoryview) -> None:
+        """Move what `receive` has not returned to the start of `memory`, and go on there."""
+        rest = self._memory[self._start : self._filled]
+        memory[: len(rest)] = rest
+        self._memory = memory
+        self._wanted -= self._start
+        self._start = 0
+        self._filled = len(rest)
+
     def _check_open(self) -> None:
         if self._is_lost or self._transport.is_closing():
             raise ConnectionResetError
@@ -79,6 +84,8 @@ class FrameConnection(asyncio.BufferedProtocol):
     # The calls of the transport.
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        if self._filled == len(self._memory):  # Windows delivers what it has read, even after a pause.
+            self._move_to(memoryview(bytearray(self._filled - self._start + _LEAST_BYTES)))
         return self._memory[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
