@@ -1,13 +1,13 @@
 """Measure the steps of a paced fine-tuning of a GPU's size on several sites, beside DDP with and without bfloat16.
 
-    python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; an hour; continues if it is stopped
+    python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; half an hour; continues if it is stopped
     python benchmarks/sites/paced_steps.py --rig --rows gigabit --repeats 1 --no-ddp
     python benchmarks/sites/paced_steps.py --rows gigabit --scale 0.05    # on loopback, with a smaller job
 
 The job is `candidates/paced_job.py`, whose layers sleep where a GPU would compute. The sites run it under `anabranch
 host --no-check` and `anabranch join`. A figure is the speed-up of the later half of the steps over one machine's, as
-the median of the repeats. The first repeat of `auto` takes --steps, to show whether it keeps its choice. DDP runs once,
-since its link decides its time.
+the median of the repeats. The first repeat of `auto` takes --steps, to show whether it keeps its choice. One machine
+and DDP run once, since the sleeps and the link decide their times.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from harness.rig import add_rig_option
 from harness.sites import Hosts, open_hosts
 
 _PLAIN_STEPS = 6  # of one machine and of DDP, which are steady from their third
-_SETTLED_STEPS = {"allreduce": 10, "auto": 18}
+_SETTLED_STEPS = {"allreduce": 10, "auto": 14}
 
 
 class Row(NamedTuple):
@@ -74,7 +74,7 @@ def start_job(hosts: Hosts, job: Job, row: Row | None) -> list[int]:
         commands = [make_command(rank, str(rank), hosts.coordinator) for rank in range(job.ranks)]
         return [start_command(hosts, job.ranks - 1 - rank, command) for rank, command in enumerate(commands)]
     commands = [make_command(site, "site", is_busy=row.is_busy and site == 1) for site in range(row.sites)]
-    return start_hosted(hosts, commands, ["--send-nothing", "--strategy", *row.strategy.split()])
+    return start_hosted(hosts, commands, ["--send-nothing", "--strategy", row.strategy])
 
 
 def measure(job: Job, row: Row | None, rig: Path | None, mbit: float, log: Path) -> dict[str, Any]:
@@ -105,13 +105,12 @@ def measure_row(name: str, options: argparse.Namespace) -> str:
         log = options.out / f"{name}, {title} {repeat}.log"
         return results.get(key, f"{name}, {title}", partial(measure, job, row, options.rig, mbit, log))
 
-    alone = []
+    alone = get("one machine", job._replace(steps=_PLAIN_STEPS), None, 0, 0)["seconds"]
     shared = []
-    for repeat in range(options.repeats):  # The runs of a ratio follow each other, because the machine's speed drifts.
+    for repeat in range(options.repeats):
         steps = options.steps if row.strategy == "auto" and not repeat else _SETTLED_STEPS[row.strategy.split()[0]]
-        alone.append(get("one machine", job._replace(steps=_PLAIN_STEPS), None, 0, repeat)["seconds"])
         shared.append(get("sites", job._replace(steps=min(steps, options.steps)), row, row.mbit, repeat))
-    ratios = sorted(one / each["seconds"] for one, each in zip(alone, shared, strict=True))
+    ratios = sorted(alone / each["seconds"] for each in shared)
     cells = [row.title, f"{row.mbit:,.0f}" if options.rig else "loopback"]
     cells.append(f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
     cells.append(" or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared)))
@@ -119,7 +118,7 @@ def measure_row(name: str, options: argparse.Namespace) -> str:
         ddp = job._replace(steps=_PLAIN_STEPS, ranks=row.sites, hook=hook)
         title = "DDP in bfloat16" if hook else "DDP"
         is_run = row.has_ddp and options.ddp
-        cells.append(f"{alone[-1] / get(title, ddp, None, row.mbit, 0)['seconds']:.2f}" if is_run else "")
+        cells.append(f"{alone / get(title, ddp, None, row.mbit, 0)['seconds']:.2f}" if is_run else "")
     return f"| {' | '.join(cells)} |"
 
 
