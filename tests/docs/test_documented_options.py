@@ -220,6 +220,7 @@ def test_every_documented_option_is_accepted_by_its_command(
         mentions = [
             x if x.program else Mention(x.line, "train", ("--strategy", CUSTOM, *x.arguments)) for x in mentions
         ]
+    Path("train.py").touch()  # `check` looks for its script while it parses.
     modules = set(sys.modules)
     try:
         rejected = find_rejected(page, mentions)

@@ -69,7 +69,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             await self._has_news.wait()
 
     def _move_to(self, memory: memoryview) -> None:
-        """Move what `receive` has not returned to the start of `memory`, and go on there."""
+        """Move what `receive` has not returned to the start of `memory`, and continue there."""
         rest = self._memory[self._start : self._filled]
         memory[: len(rest)] = rest
         self._memory = memory
