@@ -23,6 +23,7 @@ from anabranch.data import DataRecord, Dataset, Preparation, Source, as_dataset
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
+from anabranch.data.legacy.target_rows import describe_other_rows, reload_table
 from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.sources import reload_untyped
@@ -41,7 +42,7 @@ from anabranch.strategies.registry.catalogue import UserStrategy
 from anabranch.training.config.kinds import JOB_TOPICS
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import Config
-from anabranch.training.inputs.data import log_dataset, make_config_id_finder, with_validation
+from anabranch.training.inputs.data import get_fingerprint, log_dataset, make_config_id_finder, with_validation
 from anabranch.training.inputs.partitions import (
     check_one_worker_per_process,
     check_partitioned,
@@ -230,6 +231,14 @@ class FitInputs:
         self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool = False
     ) -> tuple[Dataset, tuple[int, ...] | None]:
         dataset, shape = self._convert_data(config, comm, columns, any_targets=any_targets)
+        if (self.data_note or config.model.init_from) and (table := reload_table(self.data, config.run.rules)):
+            older = dataclasses.replace(self, data=table)._convert_data(config, comm, columns, any_targets=any_targets)
+            if not (self.data_note and self.data_note.sketch.difference(get_fingerprint(older[0]))):
+                dataset, shape = older
+                notice(
+                    "This run continues one of an earlier release, so it holds out the same rows as that. "
+                    + describe_other_rows(config.run.rules)
+                )
 
         def reload(other: Config) -> Dataset:
             source = dataclasses.replace(self, data=reload_untyped(self.data))

@@ -24,6 +24,7 @@ from anabranch.data import Examples, Preparation
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
+from anabranch.data.legacy.target_rows import note_model
 from anabranch.data.tables.encoding import Column, encode_examples, index_categories
 from anabranch.data.tensors import Array, example_shape_of, feature_tensor
 from anabranch.errors import UsageError, flag, unknown_name, using_python_option_names
@@ -89,6 +90,7 @@ class Predictor:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "config", self.config.to_plain())
+        note_model(self.preparation, self.config.run.rules)
 
     @classmethod
     @with_default_modes

@@ -30,6 +30,7 @@ from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem, weight_tensor
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import CURRENT_RULES, STABLE_RULES, UNTYPED_RULES, Rules, translate_rules
+from anabranch.data.legacy.target_rows import note_table
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
@@ -138,7 +139,8 @@ def load(
         >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
         (1438, 359, 10, (8, 8))
     """
-    arguments = dict(locals())
+    given = dict(locals())
+    arguments = dict(given)
     if target is not None:
         arguments |= _choose_target_defaults(target, arguments)
     config = build_config(arguments)
@@ -146,7 +148,13 @@ def load(
     dataset = load_with(config)
     if has_column_types(dataset) and test is None and not _name_typed_options(config):
         _UNTYPED_LOADERS[dataset] = partial(load_with, build_config(arguments | {"rules": UNTYPED_RULES}))
+    if target is not None and rules is STABLE_RULES and test is None:
+        note_table(dataset, partial(_load_with_rules, given))
     return dataset
+
+
+def _load_with_rules(arguments: Mapping[str, Any], rules: Rules) -> Dataset:
+    return load(**{**arguments, "rules": rules})
 
 
 def _choose_target_defaults(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
