@@ -52,7 +52,8 @@ def main(arguments: Sequence[str]) -> int:
         return failure.code
     rows = _predict(report, links)
     if options.json:
-        print(json.dumps(asdict(report) | {"predictions": rows}, indent=2))
+        figures = {name: value for name, value in asdict(report).items() if name != "measurements"}
+        print(json.dumps(figures | {"predictions": rows}, indent=2))
     else:
         print_lines(_format_answer(report, rows))
     return int(report.verdict == "different")

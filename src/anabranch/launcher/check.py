@@ -95,6 +95,8 @@ def describe_result(report: CheckReport) -> list[str]:
     else:
         lines = ["The result would be the same on several machines."]
         lines.append(f"The parts of {batches} gave the gradient of the whole to within {difference}.")
+    if report.verdict != "different" and report.remedy:
+        lines.append(report.remedy)
     return [*lines, *filter(None, [_describe_silenced(report)])]
 
 

@@ -28,7 +28,8 @@ from anabranch.utils.platforms import delete_file, rename, try_lock
 
 ROOT = Path(".anabranch")
 
-_FORMAT = 1  # of job.json and offer.json
+_JOB_FORMAT = 2  # Format 1 had no measurements.
+_OFFER_FORMAT = 1
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -48,6 +49,7 @@ class JobRecord:
         split_batches: Whether the job divides its batches.
         run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
         sends_nothing: Whether further sites get only the command.
+        measurements: The text of what the job's check has measured, if it had one.
     """
 
     command: list[str] = field(default_factory=list)
@@ -60,6 +62,7 @@ class JobRecord:
     split_batches: bool = True
     run_name: str | None = None
     sends_nothing: bool = False
+    measurements: str | None = None
 
 
 @dataclass(frozen=True)
@@ -133,14 +136,15 @@ class JobFolder:
         """Return what its coordinator offers to further sites, if anything."""
         with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
             content = json.loads((self.path / "offer.json").read_bytes())
-            if content["format"] == _FORMAT:
+            if content["format"] == _OFFER_FORMAT:
                 return SharedFiles(Offer.parse(content["offer"]), Path.cwd().resolve(), content["stamps"])
         return None
 
     def write_shared(self, shared: SharedFiles) -> None:
         """Replace what its coordinator offers."""
         _make_private_folder(self.path)
-        write_json(self.path / "offer.json", {"format": _FORMAT, "offer": shared.offer.text, "stamps": shared.stamps})
+        content = {"format": _OFFER_FORMAT, "offer": shared.offer.text, "stamps": shared.stamps}
+        write_json(self.path / "offer.json", content)
 
     def get_site(self, name: str = HOST) -> SiteFolder:
         """Return the folder of its site `name` on this machine."""
@@ -156,7 +160,7 @@ class JobFolder:
         path = self.path / "job.json"
         try:
             content = dict(json.loads(path.read_bytes()))
-            if content.pop("format") > _FORMAT:
+            if content.pop("format") > _JOB_FORMAT:
                 raise UsageError(f"{path} is from a newer release. Upgrade Anabranch, or start another job with --new.")
             return JobRecord(**content)
         except (OSError, ValueError, TypeError, KeyError):
@@ -165,7 +169,7 @@ class JobFolder:
     def write(self, record: JobRecord) -> None:
         """Replace the job's record."""
         _make_private_folder(self.path)
-        write_json(self.path / "job.json", {"format": _FORMAT, **asdict(record)})
+        write_json(self.path / "job.json", {"format": _JOB_FORMAT, **asdict(record)})
 
 
 def save_token(token: Token, path: Path) -> None:

@@ -29,13 +29,13 @@ from anabranch.launcher.folder import JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.sending import check_sent, choose_files, format_files
-from anabranch.sites import Token, check_address, choose_address, normalize_relay_address, parse_relay_address
+from anabranch.sites import Token, check_address, choose_address, normalize_relay_address
+from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
-from anabranch.utils.launch_info import HOST
+from anabranch.utils.launch_info import HOST, OWN_COORDINATOR
 from anabranch.utils.output import print_line
-from anabranch.utils.platforms import IS_WINDOWS
 
 _MAX_SITES = 256
 _DISTINCT_FLAGS = ("--try-sites", "--invite", "--send", "--send-nothing", "--no-check", "--allow-other-steps")
@@ -87,16 +87,18 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         record = _add_options(record, options)
         token = _reach_coordinator(record.token_file) if record.token_file else None
         is_due = record.state == "new" and record.split_batches and options.check is not False
-        code, outputs = _check_new_job(options, record) if is_due else (0, ())
+        code, report = _check_new_job(options, record) if is_due else (0, None)
         if code:
             return code
+        if report:
+            record = replace(record, measurements=report.measurements)
         if not (record.token_file or options.try_sites):
-            _offer_files(folder, record, options, outputs)
+            _offer_files(folder, record, options, report.outputs if report else ())
         return _Host(options, folder, record, undo).run(lock, token)
 
 
-def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, Sequence[str]]:
-    """Check the job of `record`. Return 0 if it may begin or else the launcher's exit code, and its output folders."""
+def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckReport | None]:
+    """Check the job of `record`. Return 0 if it may begin or else the launcher's exit code, and any report."""
     if record.listen and not record.token_file:  # The check can take minutes, and a taken port shows at once.
         check_port(record.listen)
     say("Checking that several machines would give this job's result. --no-check skips that.")
@@ -105,11 +107,11 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, Sequen
     except CheckFailed as failure:
         if not failure.is_stopped:
             say("The job has not begun. If the command fails only in the check, pass --no-check.")
-        return failure.code, ()
+        return failure.code, None
     say(" ".join(describe_result(report)))
     if report.verdict == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
-    return int(report.verdict == "different"), report.outputs
+    return int(report.verdict == "different"), report
 
 
 def _reach_coordinator(token_file: str) -> Token:
@@ -332,8 +334,11 @@ class _Host:
             start_sites=(options.start_sites or options.try_sites) if is_first else None,
             output_name="" if is_first else name,
             allows_other_steps=options.allow_other_steps,
+            measurements=self._record.measurements if is_first else None,
         )
-        environment = _bypass_proxy(self._local_address) | self._coordinator.environment if self._coordinator else {}
+        environment = (
+            {OWN_COORDINATOR: self._local_address} | self._coordinator.environment if self._coordinator else {}
+        )
         if options.try_sites:
             environment |= _share_machine(options.try_sites)
         log = None if is_first else self._undo.enter_context(self._get_log(name).open("wb"))
@@ -425,9 +430,3 @@ def _share_machine(sites: int) -> dict[str, str]:
     with socket.create_server((LOOPBACK, 0)) as probe:  # Each torchrun needs a port of its own.
         port = probe.getsockname()[1]
     return {"OMP_NUM_THREADS": str(cores), "MKL_NUM_THREADS": str(cores), "PET_MASTER_PORT": str(port)}
-
-
-def _bypass_proxy(address: str) -> dict[str, str]:
-    """Return the environment variable with which a site reaches its own machine at `address` directly."""
-    hosts = [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), parse_relay_address(address)[0]]
-    return {} if hosts[0] == "*" else {"NO_PROXY" if IS_WINDOWS else "no_proxy": ",".join(filter(None, hosts))}

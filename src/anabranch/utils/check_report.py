@@ -56,7 +56,7 @@ class CheckReport:
     Attributes:
         verdict: Whether the parts of a batch give its gradient. The recipe's randomness may have "hidden" that.
         cause: The likely cause of a difference, or the reason why nothing could be compared.
-        remedy: What to do about that.
+        remedy: What to do about that, or else what a job without a check would need.
         batches: The number of compared batches.
         difference: The distance between their gradients and those of their parts.
         noise: The distance between two gradients of the whole batches.
@@ -67,6 +67,7 @@ class CheckReport:
         shares: The times of the steps, beginning with the whole batch. There are none unless they were asked for.
         outputs: The absolute paths of the folders to which the command's trainer would write.
         is_reshuffled: Whether a job would draw the examples in another order than the program alone.
+        measurements: The text of the `Measurements` that a job of the program would use.
     """
 
     verdict: Verdict
@@ -82,6 +83,7 @@ class CheckReport:
     shares: tuple[TimedShare, ...] = ()
     outputs: tuple[str, ...] = ()
     is_reshuffled: bool = False
+    measurements: str | None = None
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""

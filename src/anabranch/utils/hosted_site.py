@@ -35,6 +35,7 @@ class HostedSite:
         output_name: The name to add to the tool's output folder, because another site has the same one.
         allows_other_steps: Whether optimizers may step while the process is no site.
         check: What the command is only run to find out. It then has no token, and its output goes to `receipts`.
+        measurements: For the first site, the text of what the job's check has measured.
     """
 
     version: str
@@ -49,6 +50,7 @@ class HostedSite:
     output_name: str = ""
     allows_other_steps: bool = False
     check: Literal["", "result", "result and speed"] = ""
+    measurements: str | None = None
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -130,6 +132,7 @@ class _Process:
     Attributes:
         job_number: The number of the job that it trains now or next. It rises when a loop has finished.
         is_joining: Whether it is inside `spread`.
+        has_trained: Whether an earlier call of `spread` has returned. A check sees only the first.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
         made_folders: The folders that it has created during a check.
         outputs: The output folders that a check has replaced.
@@ -138,6 +141,7 @@ class _Process:
 
     job_number: int = 1
     is_joining: bool = False
+    has_trained: bool = False
     open_sites: int = 0
     made_folders: set[Path] = field(default_factory=set)
     outputs: list[str] = field(default_factory=list)

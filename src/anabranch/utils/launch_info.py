@@ -23,6 +23,9 @@ REPORT = "ANABRANCH_REPORT"
 STORE = "ANABRANCH_STORE"
 """Environment variable, set by the launcher of `--backend torch`: path of the ranks' rendezvous file."""
 
+OWN_COORDINATOR = "ANABRANCH_OWN_COORDINATOR"
+"""Environment variable, set by `anabranch host`: the address of its coordinator, which needs no proxy."""
+
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 

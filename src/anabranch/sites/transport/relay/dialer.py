@@ -5,6 +5,7 @@ aiohttp compares the certificate with the token's fingerprint before it sends th
 
 import asyncio
 import ipaddress
+import os
 import socket
 import ssl
 import urllib.request
@@ -23,6 +24,7 @@ from anabranch.sites.transport.relay.local import find_local_socket
 from anabranch.sites.transport.relay.port import abort
 from anabranch.sites.transport.relay.tokens import Relay
 from anabranch.utils.formatting import describe_socket_error
+from anabranch.utils.launch_info import OWN_COORDINATOR
 
 T = TypeVar("T")
 Cause = Literal["port", "proxy", "certificate", "token", "busy", "stale"]
@@ -67,6 +69,7 @@ def find_proxy(relay: Relay) -> str | None:
     proxy = proxies.get("https") or proxies.get("all")
     if (
         not proxy
+        or os.environ.get(OWN_COORDINATOR) == str(relay)
         or urllib.request.proxy_bypass(f"{relay.host}:{relay.port}")
         or urllib.request.proxy_bypass(relay.host)
         or any(_is_in_range(relay, entry) for entry in proxies.get("no", "").replace(",", " ").split())
