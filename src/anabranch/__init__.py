@@ -5,6 +5,7 @@ The public names are imported lazily, on first access, so that `import anabranch
 
 from typing import TYPE_CHECKING, Any
 
+from anabranch._aliases import CALLBACK_ADVICE as _CALLBACK_ADVICE
 from anabranch._aliases import install_aliases
 from anabranch._exports import export_lazily
 from anabranch.utils.packages import explain_missing_packages
@@ -107,9 +108,6 @@ def __getattr__(name: str) -> Any:
             f"anabranch has no function {name}. Write replica = anabranch.spread(model, optimizer), and call "
             f"replica.{name}."
         )
-    if name == "SpreadCallback":  # An import would replace the text of an AttributeError.
-        raise ImportError(
-            "Each framework has its own SpreadCallback. Import it from anabranch.integrations.transformers or from "
-            "anabranch.integrations.lightning."
-        )
+    if name == "SpreadCallback":
+        raise AttributeError(_CALLBACK_ADVICE)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -195,12 +195,20 @@ def _find_successor(name: str) -> str | None:
     return ALIASES.get(name)
 
 
+CALLBACK_ADVICE = (
+    "Each framework has its own SpreadCallback. Import it from anabranch.integrations.transformers or from "
+    "anabranch.integrations.lightning."
+)
+
+
 class _AliasImporter:  # not derived from `importlib.abc`, whose import would slow down every command
     """An importer that keeps old module paths working by forwarding attribute lookups to the renamed modules."""
 
     def find_spec(
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        if fullname == "anabranch.SpreadCallback":  # `from anabranch import` drops the text of an AttributeError.
+            raise ImportError(CALLBACK_ADVICE)
         package, _, name = fullname.partition(".")
         successor = _find_successor(name) if package == "anabranch" else None
         if successor is None:

@@ -33,7 +33,7 @@ def export_lazily(package: str, exports: Mapping[str, str]) -> None:
                 module, attribute = origins[name]
                 setattr(self, name, value := getattr(importlib.import_module(module), attribute))
                 return value
-            if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
+            if name.isidentifier() and name[0].islower() and importlib.util.find_spec(f"{package}.{name}"):
                 return importlib.import_module(f"{package}.{name}")
             if explain := vars(self).get("__getattr__"):  # Python has discarded the error that this raised.
                 return explain(name)
