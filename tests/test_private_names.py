@@ -4,6 +4,7 @@ import ast
 import copy
 import inspect
 import re
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from time_limits import scale_timeout
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import anabranch
 from anabranch.integrations import compat
@@ -113,6 +115,18 @@ def test_native_warnings(capfd, monkeypatch):
     with pytest.raises(RuntimeError):
         client.check(["key"])
     assert "frame #" not in capfd.readouterr().err
+
+
+def test_hooks_for_all_optimizers():
+    optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+    calls = []
+    with register_optimizer_step_post_hook(lambda *_: calls.append(None)):
+        with torch_compat.hiding_steps_from_hooks(), ThreadPoolExecutor() as pool:
+            optimizer.step()
+            assert not calls
+            pool.submit(optimizer.step).result()
+        optimizer.step()
+    assert len(calls) == 2
 
 
 def test_tensors():

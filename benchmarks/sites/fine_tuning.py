@@ -4,6 +4,7 @@
     python benchmarks/sites/fine_tuning.py --rig --tasks lora --seeds 1 --rate 0.004    # without tuning
     python benchmarks/sites/fine_tuning.py --rig --tasks lora --peers DDP torchft Flower
     python benchmarks/sites/fine_tuning.py --tasks small         # on loopback
+    python benchmarks/sites/fine_tuning.py --rig --tasks lora --rate 0.008 --checked    # `host` checks the job
 
 The command is `candidates/fine_tuning_job.py`. In "lora", the Trainer fine-tunes distilgpt2 on our source, and in
 "small" it trains a Llama of 1.4M weights on the bytes of that. In "vision", a plain loop fine-tunes all of DINOv2 on
@@ -14,7 +15,8 @@ runs all its variants with the first seed. The lowest test loss counts, unless a
 has one core. The slow site sleeps for as long as its forward and backward passes have taken.
 
 The start runs from the launch to the first step, and the end from the final weights to the last exit. That includes
-the test loss. Ratios are medians over the seeds. The README's chart is FOLDER/lora.png.
+the test loss. With --checked, the start leaves out the check, and the whole command includes it.
+Ratios are medians over the seeds. The README's chart is FOLDER/lora.png.
 """
 
 import argparse
@@ -91,7 +93,7 @@ def prepare_command(run: Run, data: list[Any], folder: Path) -> list[str]:
     return [sys.executable, fine_tuning_job.__file__, json.dumps(run), str(folder / "data.pt")]
 
 
-def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str) -> list[int]:
+def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str, checks: list[float] | None) -> list[int]:
     """Start the command `job` at each site, and return the processes. The last host has any server."""
     if run.sites == ALONE:
         return [start_command(hosts, 0, [*job, "0"])]
@@ -101,15 +103,16 @@ def start_sites(run: Run, hosts: Hosts, job: list[str], strategy: str) -> list[i
         hosts.start(1, "sites", partial(host_flower, hosts.coordinator, 2, run.steps // run.variant[0]))
     if run.sites in VARIANTS:
         return [start_command(hosts, 1 - site, [*job, str(site), hosts.coordinator]) for site in range(2)]
-    return start_hosted(hosts, [[*job, "0"], [*job, "1"]], ["--strategy", strategy])
+    return start_hosted(hosts, [[*job, "0"], [*job, "1"]], ["--strategy", strategy], checks)
 
 
-def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str) -> dict[str, float]:
+def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str, is_checked: bool) -> dict[str, float]:
     count = 1 if run.sites == ALONE else 2
     with open_hosts(count, link.rig if count > 1 else None, link.mbit, link.delay_ms) as hosts:
         job = prepare_command(run, data, hosts.folder)
         launched = time.monotonic()
-        wait_for_commands(hosts, start_sites(run, hosts, job, strategy))
+        checks = list[float]() if is_checked else None
+        wait_for_commands(hosts, start_sites(run, hosts, job, strategy, checks))
         exited = time.monotonic()
         log.write_bytes((hosts.folder / "sites.log").read_bytes())
         sites = [json.loads(path.read_text(encoding="utf-8")) for path in sorted(hosts.folder.glob("?.json"))]
@@ -119,6 +122,8 @@ def measure(run: Run, data: list[Any], link: Link, log: Path, strategy: str) -> 
     first = min(site["starts"][0] for site in sites)
     last = max(site["end"] for site in sites)
     times = {"start": first - launched, "steps": last - first, "end": exited - last, "command": exited - launched}
+    if checks:
+        times |= {"start": times["start"] - checks[0], "check": checks[0]}
     return {name: round(value, 4) for name, value in (sites[0]["scores"] | times).items()}
 
 
@@ -170,8 +175,9 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
 
     def get(run: Run) -> dict[str, float]:
         key = str(run) if run.sites == ALONE else f"{run} with {options.strategy} at {link}"
+        key += ", checked" if options.checked and run.sites != ALONE else ""
         log = options.out / f"{run.title}.log"
-        return results.get(key, run.title, partial(measure, run, data, link, log, options.strategy))
+        return results.get(key, run.title, partial(measure, run, data, link, log, options.strategy, options.checked))
 
     def choose_variant(peer: str) -> Run:
         runs = [recipe._replace(seed=0, sites=peer, variant=variant) for variant in VARIANTS[peer]]
@@ -216,6 +222,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="With 0, it only tunes, which needs no idle machine.")
     parser.add_argument("--only-equal", action="store_true", help="Leave out the runs with a slow site.")
     parser.add_argument("--no-check", dest="check", action="store_false", help="Leave out `anabranch check`.")
+    parser.add_argument("--checked", action="store_true", help="Let `anabranch host` check each job.")
     parser.add_argument("--mbit", type=float, default=20)
     parser.add_argument("--delay-ms", type=float, default=50, help="One-way delay. Default: 50.")
     options = parser.parse_args()

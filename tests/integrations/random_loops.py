@@ -2,6 +2,7 @@
 
 python tests/integrations/random_loops.py --seeds 200     # many seeds, on all cores
 python tests/integrations/random_loops.py --first 17      # replay one, and print its loop
+python tests/integrations/random_loops.py --seeds 44 --losses    # compare each kind of loss with the plain loop
 """
 
 import argparse
@@ -15,13 +16,16 @@ import time
 import traceback
 import warnings
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 import torch
+from random_losses import DIVIDED_BY_LOOP, LOSSES
 from site_threads import Crash, RelayCoordinator, flatten, make_model, start, wait_until
 from time_limits import scale_timeout
 from torch import nn
@@ -29,11 +33,16 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import anabranch
+from anabranch.integrations.feed import measured
+from anabranch.launcher.check import run_check
+from anabranch.utils.measurements import Measurements
+from anabranch.utils.notices import Notice
 
 ROWS = torch.randn(120, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 BATCH = 12
 NAMES = ("east", "west", "north")
 EXACT = "allreduce"
+READABLE = LOSSES.keys() - {"sum of the means of rows", "sum with divided class weights", "masked mean"}
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
     "sgd": lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9),
@@ -75,6 +84,7 @@ class Loop:
     clips: bool = True
     optimizer: str = "adamw"
     scheduler: str = "none"
+    loss: str = "mean"
     events: list = field(default_factory=list)
 
     @property
@@ -98,7 +108,16 @@ def draw_loop(seed):
         step = rng.randrange(1, max(2, loop.steps // 2 - 2)) if "crash" in kind else rng.randrange(loop.steps)
         where = "all" if kind == "not finite" or rng.random() < 0.25 else rng.choice(NAMES[: loop.sites])
         loop.events.append((kind, where, step))
+    loop.loss = rng.choice(list(LOSSES))
     return loop
+
+
+def draw_steady_loop(seed):
+    """Return a loop without events whose sites should get the plain loop's weights. The seeds go through the losses."""
+    loss = list(LOSSES)[seed % len(LOSSES)]
+    loop = replace(draw_loop(seed), strategy=EXACT, has_epochs=True, splits=True, events=[], loss=loss)
+    # Sites know only their own denominators, which is not enough for several microbatches.
+    return replace(loop, accumulate=1) if loss == "masked mean" else replace(loop, length=6)
 
 
 def compute_loss(model, x):
@@ -150,6 +169,7 @@ class Script:
         loop, replica, optimizer = self.loop, self.replica, self.optimizer
         optimizer.zero_grad()
         count = 0
+        examples = 0
         for index, x in enumerate(batches):
             self.step = replica.steps if replica else self.steps
             if self.is_due("crash"):
@@ -161,8 +181,12 @@ class Script:
                 continue
             count += 1
             self.batches.append(x)
-            (compute_loss(self.model, x) * (math.nan if is_last and self.is_due("not finite") else 1)).backward()
+            LOSSES[loop.loss](self.model, x * (math.nan if is_last and self.is_due("not finite") else 1), self.step)
+            examples += len(x)
             if is_last:
+                for parameter in self.model.parameters() if loop.loss == DIVIDED_BY_LOOP else ():
+                    parameter.grad /= examples
+                examples = 0
                 self.update()
                 optimizer.zero_grad()
 
@@ -215,12 +239,39 @@ def check_seed(seed, folder):
         check_alike(run_job(draw_loop(seed), folder))
 
 
-def describe_failure(seed):
+def check_loss(seed, folder, *, is_checked):
+    """Assert that the sites get the plain loop's weights. Unless they are checked, a notice may replace that."""
+    loop = draw_steady_loop(seed)
+    known = repeat(Measurements())
+    if is_checked:
+        report = run_check([sys.executable, __file__, "--run", str(seed)], times_steps=False, allows_other_steps=False)
+        assert report.verdict == "same", report
+        known = chain([Measurements.parse(report.measurements)], known)  # Only the first site gets it.
+    with (
+        mock.patch.object(measured, "read_checked", side_effect=known),
+        warnings.catch_warnings(record=True, action="ignore") as notices,
+    ):
+        warnings.simplefilter("always", Notice)
+        scripts = run_job(loop, folder)
+    check_alike(scripts)
+    is_reported = any("loss_reduction" in str(each.message) for each in notices)
+    assert not (is_checked and notices), [str(each.message) for each in notices]
+    if is_checked or not is_reported or loop.loss in READABLE:
+        plain = Script(loop, "plain").run()
+        torch.testing.assert_close(flatten(scripts[0].model), flatten(plain.model), rtol=0, atol=1e-9)
+
+
+def check_both_ways(seed, folder):
+    for is_checked in (False, True):
+        check_loss(seed, Path(tempfile.mkdtemp(dir=folder)), is_checked=is_checked)
+
+
+def describe_failure(seed, check=check_seed):
     torch.set_num_threads(1)
     began = time.monotonic()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         try:
-            check_seed(seed, folder)
+            check(seed, folder)
         except Exception:
             return f"Seed {seed} after {time.monotonic() - began:.0f} s: {draw_loop(seed)}\n{traceback.format_exc(-2)}"
     return ""
@@ -231,14 +282,20 @@ def main():
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--processes", type=int, default=2 * os.cpu_count(), help="The sites mostly wait.")
+    parser.add_argument("--losses", action="store_true", help="Compare steady loops with the plain ones.")
+    parser.add_argument("--run", type=int, metavar="SEED", help="Only run that steady loop, for its check.")
     options = parser.parse_args()
+    if options.run is not None:
+        Script(draw_steady_loop(options.run), NAMES[0], {}).run()
+        return False
+    describe = partial(describe_failure, check=check_both_ways if options.losses else check_seed)
     if options.seeds > 1:
         warnings.simplefilter("ignore")
     else:
         print(draw_loop(options.first))
     failures = 0
     with multiprocessing.get_context("fork").Pool(options.processes, maxtasksperchild=5) as pool:
-        for text in filter(None, pool.imap(describe_failure, range(options.first, options.first + options.seeds))):
+        for text in filter(None, pool.imap(describe, range(options.first, options.first + options.seeds))):
             failures += 1
             print(text, flush=True)
     print(f"{failures} of {options.seeds} seeds failed.")

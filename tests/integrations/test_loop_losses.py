@@ -1,5 +1,7 @@
 """Users' own loops with split batches, whose losses are no plain means. The sites are threads, with unequal shares."""
 
+from contextlib import ExitStack
+
 import pytest
 import torch
 from site_threads import RelayCoordinator, flatten, make_model, start, wait_until
@@ -96,11 +98,39 @@ def clip(model, rows, replica, averages=False):
     nn.utils.clip_grad_norm_(model.parameters(), 0.5)
 
 
+def follow_idle_loss(model, rows, _):
+    (0 * model(X[rows]).square().mean()).backward()
+    add_squares(model(X[rows]), rows).backward()
+
+
+def divide_after_accumulating(model, rows, _):
+    def divide(parameter):
+        parameter.grad /= len(rows)
+
+    with ExitStack() as hooks:
+        for parameter in model.parameters():
+            hooks.enter_context(parameter.register_post_accumulate_grad_hook(divide))
+        add_squares(model(X[rows]), rows).backward()
+
+
+def scale_in_hook(model, rows, _):
+    outputs = model(X[rows])
+    outputs.register_hook(lambda gradient: gradient.mul_(0.45))
+    add_squares(outputs, rows).backward()
+
+
+def add_penalty_apart(model, rows, _):
+    model(X[rows]).square().mean().backward()
+    F.cross_entropy(model(X[rows]), Y[rows], WEIGHTS).backward()
+
+
 STEPS = {
     "class weights": backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS) / 3),
     "ignored labels": backward(lambda x, rows: F.cross_entropy(x, Y[rows].masked_fill(~IS_LABELED[rows], -100))),
     "selected rows": backward(lambda x, rows: F.l1_loss(x[IS_LABELED[rows], 0], X[rows][IS_LABELED[rows], 2])),
-    "torch's sum": backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS, reduction="sum")),
+    "torch's sum": backward(lambda x, rows: F.cross_entropy(x, Y[rows], reduction="sum")),
+    "sum of each column's mean": backward(lambda x, _: F.pad(x, (0, 5)).square().mean(0).abs().sum()),
+    "idle first loss": follow_idle_loss,
     "own sum": backward(add_squares),
     "sum over the length": backward(lambda x, rows: add_squares(x, rows) / len(rows)),
     "sum of means": backward(lambda x, _: torch.stack([x.square().mean(), x.abs().mean(), x.mean()]).sum()),
@@ -118,6 +148,19 @@ def test_exact_steps_give_the_weights_of_one_site_without_a_notice(name, train_s
     for site in train_sites(STEPS[name]):
         torch.testing.assert_close(site.weights, train(STEPS[name]).weights, rtol=0, atol=1e-9)
     assert torch.autograd.backward is original
+
+
+@pytest.mark.parametrize(
+    ("step", "meaning"),
+    [
+        (backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS, reduction="sum")), "sum"),
+        (scale_in_hook, "sum"),
+        (divide_after_accumulating, "mean"),
+    ],
+)
+def test_sum_that_may_hide_a_division_is_right_here_and_gets_a_notice(step, meaning, train_sites, recwarn):
+    torch.testing.assert_close(train_sites(step)[0].weights, train(step).weights, rtol=0, atol=1e-9)
+    assert any(f"It counts as a {meaning}, but that is not certain" in str(each.message) for each in recwarn)
 
 
 def test_declared_sum_may_be_scaled(train_sites):
@@ -146,6 +189,7 @@ def test_site_whose_graph_shows_nothing_makes_all_count_by_examples(train_sites)
     ("step", "remedy"),
     [
         (clip, "average_gradients()"),
+        (add_penalty_apart, "take one backward pass"),
         (backward(take_masked_mean), "tokens=n"),
         (backward(lambda x, rows: (x.log_softmax(1) * X[rows, :2].softmax(1)).sum()), 'loss_reduction="sum"'),
     ],

@@ -1,5 +1,6 @@
 """`spread` on a part of the MPI ranks, which an mpi4py communicator selects. The ranks run this file."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,27 @@ def test_each_communicator_trains_its_own_model(tmp_path):
     result = run_mpi(3, Path(__file__), [], tmp_path)
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("checked") == 3
+
+
+@pytest.mark.processes
+def test_exception_on_one_rank_ends_a_loop_that_has_no_with(tmp_path):
+    from launching import run_mpi
+
+    result = run_mpi(2, Path(__file__), ["fail"], tmp_path)
+    assert result.returncode
+    assert "a damaged picture (rank 1)" in result.stderr
+
+
+def fail_on_one_rank():
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    replica = anabranch.spread(model, optimizer)
+    for step in range(5):
+        if (replica.rank, step) == (1, 2):
+            raise OSError("a damaged picture")
+        model(torch.ones(1)).backward()
+        optimizer.step()
+    replica.finish()
 
 
 def train_on_communicator():
@@ -38,4 +60,4 @@ def train_on_communicator():
 
 
 if __name__ == "__main__":
-    train_on_communicator()
+    fail_on_one_rank() if "fail" in sys.argv else train_on_communicator()

@@ -68,10 +68,8 @@ def test_loop_that_ends_within_a_round_of_timing_keeps_the_complete_ones(batches
     ("recipe", "advice"),
     [
         ("negatives", "in-batch negatives"),
-        ("positives", "average_gradients(tokens=n)"),
         ("dice", "compares the examples"),
         ("clipping", "Call replica.average_gradients() before"),
-        ("fixed-divisor", 'loss_reduction="sum"'),
         ("transformers negatives 1", "Accumulate at least one microbatch"),
         ("transformers functional 2", "ignores the weight"),
         ("lightning negatives 1", "in-batch negatives"),
@@ -81,6 +79,15 @@ def test_faulty_recipe_is_found_with_its_cause_and_remedy(recipe, advice, check)
     report = check(*name_recipe(recipe))
     assert report.verdict == "different", report
     assert advice in f"{report.cause} {report.remedy}"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "advice"), [("positives", "average_gradients(tokens=n)"), ("fixed-divisor", 'loss_reduction="sum"')]
+)
+def test_rule_that_the_loss_does_not_show_is_measured_and_named_for_other_jobs(recipe, advice, check):
+    report = check(*name_recipe(recipe))
+    assert (report.verdict, report.difference < 1e-5) == ("same", True), report
+    assert advice in report.remedy
 
 
 def test_randomness_of_a_diffusion_loss_raises_no_alarm_and_is_named(start):

@@ -17,7 +17,8 @@ from anabranch.integrations.frameworks.attachment import (
     Settings,
     make_wrong_callback_error,
 )
-from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter, get_scaler
+from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter
+from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread

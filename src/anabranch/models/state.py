@@ -18,7 +18,7 @@ from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters
 from anabranch.models.frozen import copy_values, find_frozen
 from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
-from anabranch.utils.torch_compat import get_buffer_table, is_persistent, to_local
+from anabranch.utils.torch_compat import get_buffer_table, is_dtensor, is_persistent, to_local
 
 _PIECE_BYTES = 1 << 18
 _MAX_FROZEN_BYTES = 1 << 30  # More than this on a GPU is a pretrained base, which no forward pass changes.
@@ -260,7 +260,10 @@ def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str)
 
 
 class StructureSnapshot:
-    """Snapshot of the attributes, buffer objects, extra state and training modes of a module and its submodules."""
+    """Snapshot of the attributes, buffer objects, extra state and training modes of a module and its submodules.
+
+    Of a quantized layer, it has only the mode.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
@@ -276,7 +279,8 @@ class StructureSnapshot:
         has_new_parameters = {id(p) for p, _ in self._parameters} != {id(p) for p in self._module.parameters()}
         for submodule, attributes, buffers, training in self._parts:
             submodule.training = training
-            if has_new_parameters:  # A module that created its layers in a forward pass must not create them again.
+            # A module that created its layers in a forward pass must not create them again.
+            if has_new_parameters or is_quantized(submodule):
                 continue
             vars(submodule).clear()
             vars(submodule).update(attributes)
@@ -295,14 +299,19 @@ class StructureSnapshot:
 def preserving(module: nn.Module, *, on_host: bool = False) -> Iterator[None]:
     """Restore the parameters, buffers and attributes of `module` when the context exits.
 
-    Copies that are kept `on_host` take longer, but leave a GPU's memory to a backward pass.
+    Copies that are kept `on_host` take longer, but leave a GPU's memory to a backward pass. Those of frozen parameters
+    are always kept there. Quantized layers are left to themselves.
     """
     structure = StructureSnapshot(module)
-    dense = [x for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
-    frozen = [x for x in dense if isinstance(x, nn.Parameter) and not (x.requires_grad or x.is_cpu)]
-    constant = {id(x) for x in frozen} if sum(x.nbytes for x in frozen) > _MAX_FROZEN_BYTES else set()
-    copy_tensor = _copy_to_host if on_host else copy_values
-    tensors = [(x, x.data, copy_tensor(x)) for x in dense if id(x) not in constant]
+    layers = filter(is_quantized, module.modules())
+    quantized = {
+        id(x) for each in layers for x in (*each.parameters(False), *each.buffers(False)) if not x.requires_grad
+    }
+    dense = [x for x in (*module.parameters(), *module.buffers()) if is_dense(x) and id(x) not in quantized]
+    frozen = {id(x): x for x in dense if isinstance(x, nn.Parameter) and not (x.requires_grad or x.is_cpu)}
+    if sum(x.nbytes for x in frozen.values()) > _MAX_FROZEN_BYTES:
+        dense = [x for x in dense if id(x) not in frozen]
+    tensors = [(x, x.data, _copy_to_host(x) if on_host or id(x) in frozen else copy_values(x)) for x in dense]
     try:
         yield
     finally:
@@ -314,8 +323,17 @@ def preserving(module: nn.Module, *, on_host: bool = False) -> Iterator[None]:
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:
-    is_on_gpu = type(tensor) in (Tensor, nn.Parameter) and not (tensor.is_cpu or tensor.is_meta)
+    is_on_gpu = not (tensor.is_cpu or tensor.is_meta or is_dtensor(tensor))
     return tensor.detach().cpu() if is_on_gpu else copy_values(tensor)
+
+
+def is_quantized(layer: nn.Module) -> bool:
+    """Return whether `layer` itself has a frozen weight of bytes, or of a class of its own.
+
+    Such a layer may rearrange its weight and its scales in its first pass, or for evaluation. No copy could undo that.
+    """
+    frozen = (p for p in layer.parameters(recurse=False) if not (p.requires_grad or is_dtensor(p)))
+    return any(p.dtype in (torch.int8, torch.uint8) or type(p) is not nn.Parameter for p in frozen)
 
 
 def is_dense(tensor: Tensor) -> bool:

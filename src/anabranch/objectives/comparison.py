@@ -8,13 +8,13 @@ repeating the whole microbatch, and only a difference far above that counts.
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
 
-from anabranch.models.trial import evaluate_inner_modules, training_on_trial
+from anabranch.models.trial import evaluate_inner_modules, training_on_trial, without_compiling, without_noise
 from anabranch.seeding import private_generators
 from anabranch.utils.torch_compat import to_local
 
@@ -70,6 +70,7 @@ def compare_parts(
     *,
     owners: Sequence[object] = (),
     agree: Callable[[bool], bool] = bool,
+    compiles: bool = False,
 ) -> Comparison:
     """Compare the gradient of each of the `batches` with that of its parts. It leaves no trace.
 
@@ -81,11 +82,17 @@ def compare_parts(
             are tried in order.
         owners: Further objects whose attributes the passes may change, such as a trainer.
         agree: Function that returns whether its argument is true in any of the processes that run the passes together.
+        compiles: Whether compiled code stays so, which takes longer but may need less memory.
 
     Raises:
         ArithmeticError: No batch has a finite gradient.
     """
-    with training_on_trial(module, *owners), ExitStack() as undo:
+    with (
+        training_on_trial(module, *owners),
+        without_noise(module),
+        nullcontext() if compiles else without_compiling(),
+        ExitStack() as undo,
+    ):
         began = time.perf_counter()
         trial = _Trial(module, run_whole)
         sampler = trial.sampler

@@ -4,7 +4,7 @@ A second optimizer of the same kind and settings takes a few steps on tiny param
 times as large. The user's own optimizer is never stepped.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
@@ -22,6 +22,7 @@ _LARGE = 64.0
 _MOST_GROWTH = 4.0  # of a normalized step, when the gradient becomes that large
 _SIZE = 16
 _DECAY = 0.5
+_MAX_DESCRIBED = 1000  # groups, whose letters must fit in a heartbeat
 
 
 class Scaling(NamedTuple):
@@ -36,7 +37,40 @@ class Scaling(NamedTuple):
     is_decay_apart: bool = False
 
 
+_BY_LETTER = {"s": Scaling(), "d": Scaling(False, True), "n": Scaling(True, False), "w": Scaling(True, True)}
+_NO_FACTOR = (
+    "It gets no rate factor, so local steps on a part of each batch may learn less. Exact steps, as with 'allreduce', "
+    "need no factor."
+)
+
 _measured = WeakKeyDictionary[Optimizer, list[Scaling]]()
+_adopted = WeakKeyDictionary[Optimizer, list[Scaling]]()
+
+
+def describe_scalings(optimizers: Sequence[Optimizer]) -> dict[str, str]:
+    """Measure the `optimizers`, and return a letter for each group, by their numbers and classes.
+
+    Example:
+        >>> import torch
+        >>> describe_scalings([torch.optim.AdamW([torch.nn.Parameter(torch.zeros(3))])])
+        {'0 AdamW': 'w'}
+    """
+    letters = {scaling: letter for letter, scaling in _BY_LETTER.items()}
+    if sum(len(optimizer.param_groups) for optimizer in optimizers) > _MAX_DESCRIBED:
+        return {}
+    results = {_name(number, optimizer): _run_trials(optimizer) for number, optimizer in enumerate(optimizers)}
+    return {name: "".join(map(letters.__getitem__, scalings)) for name, scalings in results.items() if scalings}
+
+
+def adopt_scalings(optimizers: Sequence[Optimizer], descriptions: Mapping[str, str]) -> None:
+    """Spare those of the `optimizers` a trial that are like the ones which `describe_scalings` has measured."""
+    for number, optimizer in enumerate(optimizers):
+        letters = descriptions.get(_name(number, optimizer), "")
+        _adopted[optimizer] = [_BY_LETTER[letter] for letter in letters if letter in _BY_LETTER]
+
+
+def _name(number: int, optimizer: Optimizer) -> str:
+    return f"{number} {type(optimizer).__name__}"
 
 
 def find_scalings(optimizer: Optimizer) -> list[Scaling]:
@@ -90,15 +124,20 @@ def _iter_normalized(optimizers: Sequence[Optimizer]) -> Iterator[tuple[Group, S
 
 def _measure(optimizer: Optimizer) -> list[Scaling]:
     name = type(optimizer).__name__
-    has_decay = any(group.get("weight_decay") for group in optimizer.param_groups)
-    scalings = measure_on_trial(optimizer, partial(_compare_steps, has_decay=has_decay))
-    remedy = "so local steps on a part of each batch may learn less. Exact steps, as with 'allreduce', need no factor."
+    groups = optimizer.param_groups
+    adopted = _adopted.get(optimizer, [])
+    scalings = adopted if len(adopted) == len(groups) else _run_trials(optimizer)
     if scalings is None:
-        notice(f"A trial step of {name} has failed. It gets no rate factor, {remedy}")
-        return [Scaling()] * len(optimizer.param_groups)
-    if any(x.is_normalized and group.get("lr") is None for x, group in zip(scalings, optimizer.param_groups)):  # noqa: B905
-        notice(f"{name} sets its own learning rate. It gets no rate factor, {remedy}")
+        notice(f"A trial step of {name} has failed. {_NO_FACTOR}")
+        return [Scaling()] * len(groups)
+    if any(x.is_normalized and group.get("lr") is None for x, group in zip(scalings, groups)):  # noqa: B905
+        notice(f"{name} sets its own learning rate. {_NO_FACTOR}")
     return scalings
+
+
+def _run_trials(optimizer: Optimizer) -> list[Scaling] | None:
+    has_decay = any(group.get("weight_decay") for group in optimizer.param_groups)
+    return measure_on_trial(optimizer, partial(_compare_steps, has_decay=has_decay))
 
 
 def _compare_steps(run_trial: Callable[[TrialSettings], Trial], *, has_decay: bool) -> list[Scaling]:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from anabranch.optim.group_settings import Group
 from anabranch.seeding import private_generators
 from anabranch.utils.global_state import exclusive
+from anabranch.utils.torch_compat import hiding_steps_from_hooks
 
 T = TypeVar("T")
 
@@ -41,12 +42,17 @@ class TrialSettings(NamedTuple):
     decay: float = 0.0
 
 
-def measure_on_trial(optimizer: Optimizer, measure: Callable[[Callable[[TrialSettings], Trial]], T]) -> T | None:
-    """Return the result of `measure`, which gets a function that runs a trial, or None if no trial works."""
-    with private_generators(0), exclusive(warnings.catch_warnings(action="ignore")):
+def measure_on_trial(
+    optimizer: Optimizer, measure: Callable[[Callable[[TrialSettings], Trial]], T], kind: type | None = None
+) -> T | None:
+    """Return the result of `measure`, which gets a function that runs a trial, or None if no trial works.
+
+    The second optimizer has the class `kind`, which is by default that of the first.
+    """
+    with private_generators(0), exclusive(warnings.catch_warnings(action="ignore")), hiding_steps_from_hooks():
         for build, is_sparse in product((_copy_settings, _construct), (False, True)):
             with suppress(Exception):  # An optimizer of the user's may raise anything.
-                return measure(partial(_run, optimizer, build, is_sparse=is_sparse))
+                return measure(partial(_run, optimizer, partial(build, kind or type(optimizer)), is_sparse=is_sparse))
     return None
 
 
@@ -96,18 +102,16 @@ def _flatten(group: Group) -> Tensor:
     return torch.cat([torch.zeros(1, device="cpu"), *(x.detach().flatten().cpu() for x in group["params"])])
 
 
-def _copy_settings(optimizer: Optimizer, groups: list[Group]) -> Optimizer:
-    """Return an optimizer of `groups` with the plain attributes of `optimizer`. It refers to nothing of the user's."""
-    kind = type(optimizer)
+def _copy_settings(kind: type[Optimizer], optimizer: Optimizer, groups: list[Group]) -> Optimizer:
+    """Return a `kind` for `groups` with the plain attributes of `optimizer`. It refers to nothing of the user's."""
     twin = object.__new__(kind)
     vars(twin).update({name: x for name, x in vars(optimizer).items() if _is_plain(x) and not hasattr(kind, name)})
     Optimizer.__init__(twin, groups, dict(optimizer.defaults))
     return twin
 
 
-def _construct(optimizer: Optimizer, groups: list[Group]) -> Optimizer:
-    """Return an optimizer of `groups` from the constructor of `optimizer`, which may create some state."""
-    kind: Any = type(optimizer)
+def _construct(kind: Any, optimizer: Optimizer, groups: list[Group]) -> Optimizer:
+    """Return a `kind` for `groups` from its constructor and the settings of `optimizer`. That may create some state."""
     names = inspect.signature(kind).parameters
     settings: Mapping[str, Any] = {name: x for name, x in optimizer.defaults.items() if name in names}
     built: Optimizer = kind(groups, **settings)

@@ -642,6 +642,17 @@ class Membership:
         ask = partial(self.protocol.polling.agree_on_recipe, own, is_settled=is_settled)
         return list(self._ask_in_first_process(ask))
 
+    def publish_measurements(self, text: str) -> None:
+        """Publish the `text` of what this site knows of its loop."""
+        if self.processes.rank == 0:
+            self.protocol.client.update_status(measurements=text)
+
+    def list_measurements(self) -> list[str]:
+        """Return the texts that the members have published, beginning with the oldest. Collective."""
+        members = (self.job or Job()).members if self.processes.rank == 0 else ()
+        texts = [self.protocol.client.get_heartbeat(site).status.measurements for site in members]
+        return list(json.loads(self.processes.broadcast_text(json.dumps([text for text in texts if text]))))
+
     def exchange_data_marks(self, marks: Sequence[float]) -> dict[str, list[float]]:
         """Publish the `marks` of the site's data, and return those of the other members by their names."""
         client = self.protocol.client

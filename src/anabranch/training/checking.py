@@ -12,6 +12,7 @@ from anabranch.integrations.checking.course import Course, Gradient, Outcome, en
 from anabranch.integrations.checking.findings import explain_trainer
 from anabranch.integrations.checking.patches import without_dropout
 from anabranch.models.state import preserving
+from anabranch.models.trial import without_compiling
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import SiteProcesses
@@ -65,7 +66,7 @@ def check_task(
         began = time.perf_counter()
         gradients = []
         if request.is_compared:
-            with preserving(module, on_host=True), without_dropout(module):
+            with preserving(module, on_host=True), without_dropout(module), without_compiling():
                 sample = course.sampler.sample(objective.gradient(batch)[1])
             examples = len(shard.share.positions) if shard.share.has_microbatches else len(batch)
             gradients.append(Gradient(sample, counted.count(batch) if counted else examples))

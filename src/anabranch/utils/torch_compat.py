@@ -10,9 +10,11 @@ import importlib
 import os
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, cast
@@ -163,6 +165,27 @@ def get_saved(node: object, name: str) -> Any:
     if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None):
         return None
     return getattr(node, f"_saved_{name}", None)
+
+
+@contextmanager
+def hiding_steps_from_hooks() -> Iterator[None]:
+    """Keep the hooks for all optimizers from seeing this thread's steps. No public function lists those hooks."""
+    thread = threading.get_ident()
+
+    def call_elsewhere(hook: Callable[..., Any], *arguments: Any) -> Any:
+        return None if threading.get_ident() == thread else hook(*arguments)
+
+    module = sys.modules[Optimizer.__module__]
+    tables = (module._global_optimizer_pre_hooks, module._global_optimizer_post_hooks)
+    hooks = [(table, key, hook) for table in tables for key, hook in list(table.items())]
+    for table, key, hook in hooks:
+        table[key] = partial(call_elsewhere, hook)
+    try:
+        yield
+    finally:
+        for table, key, hook in hooks:
+            if key in table:
+                table[key] = hook
 
 
 def list_aliased_results(operator: Any) -> list[bool]:

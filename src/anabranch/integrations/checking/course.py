@@ -1,7 +1,8 @@
 """The steps of a check, in which one loop plays all sites of a job in turn.
 
 After a step to warm up, it computes a batch whole, then as each of two unequal sites, and then whole again. The repeat
-comes last, so that it also shows a loss that changes with the step. Finally it times the shares of equal machines.
+comes last, so that it also shows a loss that changes with the step. If the parts of a user's own loop differ, it
+computes them again under each other rule by which they might add up. Finally it times equal machines' shares.
 """
 
 import math
@@ -15,6 +16,7 @@ from typing import NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
+from anabranch.integrations.checking.findings import describe_rule
 from anabranch.integrations.checking.patches import has_dropout
 from anabranch.objectives.comparison import Comparison, GradientSampler, combine_parts, measure_distance
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, count_work, divide_batch, plan_division
@@ -22,6 +24,8 @@ from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, TimedShare, Verdict, write_progress
 from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.measurements import Measurements
+from anabranch.utils.shares import Parts
 from anabranch.utils.torch_compat import is_batch_norm
 
 _MACHINES = (1, 2, 4)
@@ -38,11 +42,13 @@ _ENDING_SECONDS = 60.0
 class Request(NamedTuple):
     """A step on the batches from the number `start`, with the present share.
 
-    One that `is_compared` has no dropout, and leaves the weights as they were.
+    One that `is_compared` has no dropout, and leaves the weights as they were. A user's own loop weights its part by
+    the `rule`, or by what its loss shows if that is unknown.
     """
 
     start: int
     is_compared: bool = False
+    rule: Parts = Parts.UNKNOWN
 
 
 class Gradient(NamedTuple):
@@ -73,6 +79,9 @@ class Course:
         job: The facts about the job, which the loop may still complete.
         is_cut: Whether any compared part was less than a whole microbatch.
         is_reshuffled: Whether a job would draw the examples in another order than the program alone.
+        other_rules: The rules to try if the parts differ as the loss shows them.
+        is_trying: Whether it now tries one of those.
+        measure: Function that returns what a job would use, given the rule that fits and whether noise leaves a doubt.
     """
 
     def __init__(
@@ -87,6 +96,11 @@ class Course:
         self.job = job
         self.is_cut = False
         self.is_reshuffled = False
+        self.other_rules: Sequence[Parts] = ()
+        self.is_trying = False
+        self.measure: Callable[[Parts, bool], Measurements] | None = None
+        self._rule = Parts.UNKNOWN
+        self._cuts = list[tuple[int, list[int]]]()  # the start and the counts of each compared batch
         self._wholes = list[Tensor]()
         self._parts = list[Tensor]()
         self._repeats = list[Tensor]()
@@ -107,16 +121,18 @@ class Course:
             yield from self._compare(first.batches)
         if not self._wholes:
             self.give_up("No batch had a finite gradient that could be repeated.")
+        if self.other_rules and self._differs(self._parts):
+            yield from self._try_other_rules()
         if self._hosted.check == "result and speed":
             yield from self._time_shares()
         self.end()
 
     def _take_step(
-        self, counts: Sequence[int], number: int, *, is_compared: bool
+        self, counts: Sequence[int], number: int, *, is_compared: bool, rule: Parts | None = None
     ) -> Generator[Request, Outcome, Outcome]:
         self._share.take(counts, number)
         for _ in range(1 + self._lag):
-            outcome = yield Request(self._start, is_compared)
+            outcome = yield Request(self._start, is_compared, rule or self._rule)
         return outcome
 
     # The result.
@@ -141,9 +157,39 @@ class Course:
             is_usable = all((x.batches, len(x.gradients)) == (whole.batches, len(whole.gradients)) for x in others)
         self._start += whole.batches
         if is_usable and (not self._wholes or _join(whole).shape == self._wholes[0].shape):
+            self._cuts.append((self._start - whole.batches, counts))
             self._wholes.append(_join(whole))
             self._parts.append(_combine(others[: len(counts)], counts))
             self._repeats += map(_join, others[len(counts) :])
+
+    def _try_other_rules(self) -> Generator[Request, Outcome, None]:
+        """Adopt the first of the `other_rules` by which the parts of all compared batches add up, if there is one."""
+        start = self._start
+        self.is_trying = True
+        for rule in self.other_rules:
+            self._tell("trying another way to add the parts")
+            parts = list[Tensor]()
+            for batch_start, counts in self._cuts:
+                self._start = batch_start
+                sites = []
+                for number in range(len(counts)):
+                    sites.append((yield from self._take_step(counts, number, is_compared=True, rule=rule)))
+                if any(_join(each).shape != self._wholes[0].shape for each in sites):
+                    break
+                parts.append(_combine(sites, counts))
+                if self._differs(parts):
+                    break
+            else:
+                self._rule = rule
+                self._parts = parts
+                break
+        self.is_trying = False
+        self._start = start
+
+    def _differs(self, parts: Sequence[Tensor]) -> bool:
+        """Return whether the gradients of these `parts` differ from those of the first whole batches."""
+        difference, _ = measure_distance(torch.stack(list(parts)), torch.stack(self._wholes[: len(parts)]))
+        return self._processes.any(difference > self.sampler.find_limit(self._measure_noise()))
 
     def _divide_unequally(self) -> list[int]:
         """Return the counts of two sites. They take whole microbatches first, and then cut those if a job would."""
@@ -202,7 +248,7 @@ class Course:
         limit = self.sampler.find_limit(noise)
         verdict: Verdict = "hidden" if noise > _HIDING_NOISE and self.sampler.is_noisy(noise) else "same"
         cause = ""
-        remedy = ""
+        remedy = describe_rule(self._rule)
         if comparison.difference > limit:
             verdict = "different"
             cause, remedy = self._explain(comparison)
@@ -220,6 +266,7 @@ class Course:
             self.job,
             tuple(shares),
             is_reshuffled=self.is_reshuffled,
+            measurements=self.measure(self._rule, verdict == "hidden").text if self.measure else None,
         )
 
     def _tell(self, text: str) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch import nn
@@ -21,12 +21,21 @@ from anabranch.integrations.checking.course import Course, Gradient, Outcome, Re
 from anabranch.integrations.checking.findings import explain_loop, explain_trainer
 from anabranch.integrations.checking.patches import replace_saving, stop_schedulers, without_dropout
 from anabranch.integrations.feed.cutting import StepPart, WholeBatch
+from anabranch.integrations.feed.loop_reading import UNREAD
+from anabranch.integrations.feed.part_check import RULES
 from anabranch.integrations.feed.part_loader import PartLoader
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.models.state import preserving
+from anabranch.models.trial import without_compiling
 from anabranch.objectives.comparison import Comparison
+from anabranch.optim.scaling import describe_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses
 from anabranch.utils.check_report import CheckedJob
+from anabranch.utils.measurements import Measurements
+from anabranch.utils.memory import is_out_of_memory
+from anabranch.utils.shares import Parts
+
+T = TypeVar("T")
 
 _MAX_STEPS_PER_BATCH = 200
 
@@ -47,11 +56,14 @@ class CheckedFeed(SplitFeed):
         optimizers: Sequence[Optimizer],
         job: CheckedJob,
     ) -> None:
-        super().__init__(None, processes, module, declared)
+        super().__init__(None, processes, module, optimizers, declared)
         self._counter = self
-        self._optimizers = optimizers
         self._thread = threading.current_thread()
         self.course = Course(module, self.share, processes, job, self._explain)
+        self.course.measure = self._measure
+        self._scalings = describe_scalings(optimizers)
+        self._has_reviewed = False
+        self._compiles = False  # whether compared steps do
         self._requests: Generator[Request, Outcome, NoReturn] | None = None
         self._request = Request(0)
         self._comparing = ExitStack()
@@ -77,7 +89,7 @@ class CheckedFeed(SplitFeed):
         return loader
 
     def _end_if_known(self) -> None:
-        if self.course.has_verdict:
+        if self.course.has_verdict and not self.course.is_trying:
             self.course.end()
 
     def end_with_loop(self, error: BaseException | None) -> None:
@@ -113,7 +125,11 @@ class CheckedFeed(SplitFeed):
         assert self._requests is not None
         outcome = Outcome(self._gradients, self._read_clock() - self._began, max(1, *self._drawn.values()))
         self._comparing.close()
+        self._review_losses()
         self._request = self._requests.send(outcome)
+        if self._losses:
+            self._losses.reader.rule = self._request.rule
+            self._losses.reader.ruled = self._losses.reader.seen
         if (self._steps_left if self.course.job.steps else self._batches_left) <= outcome.batches:
             self.course.keep_report()
         self._drawn.clear()
@@ -124,12 +140,44 @@ class CheckedFeed(SplitFeed):
             self._restore_module()
         self._began = self._read_clock()
 
+    def _review_losses(self) -> None:
+        """After the first step of a user's own loop, prepare to compare its losses as a job would see them."""
+        if not self._losses or self._has_reviewed:
+            return
+        self._has_reviewed = True
+        self._losses.counted_as.clear()  # That part may have been too small to show a division.
+        reader = self._losses.reader
+        reader.is_blind = reader.seen == {UNREAD}  # Compiling may hide a graph that the compared steps would show.
+        is_divided = any(kind.startswith("scaled") for kind in reader.seen)
+        self.course.other_rules = [x for x in RULES[self._declared][1:] if is_divided or x is not Parts.DIVIDED]
+
     def _restore_module(self) -> None:
         self._comparing.close()
         if self._request.is_compared:
             self._comparing.enter_context(preserving(self._module, on_host=True))
             self._comparing.enter_context(without_dropout(self._module))
             self._comparing.enter_context(self.course.sampler.watching_precision())
+            if not self._compiles:
+                self._comparing.enter_context(without_compiling())
+
+    def run_within_memory(self, loader: PartLoader, work: Callable[[], T], restart: Callable[[], T]) -> T:
+        def begin_again() -> T:
+            self._drawn.clear()
+            return restart()
+
+        def compile_if_needed() -> T:
+            try:
+                return work()
+            except (MemoryError, RuntimeError) as error:
+                may_compile = self._request.is_compared and self.processes.size == 1 and not self._compiles
+                if not (is_out_of_memory(error) and may_compile):
+                    raise
+            self._compiles = True
+            self._discard_step()
+            self._restore_module()
+            return begin_again()
+
+        return super().run_within_memory(loader, compile_if_needed, begin_again)
 
     def _read_clock(self) -> float:
         if self.course.sampler.device.type != "cpu":
@@ -165,7 +213,16 @@ class CheckedFeed(SplitFeed):
         self._count = (0.0, 0.0)
 
     def _warn(self, text: str) -> None:
-        self._causes.append(text)
+        if self._request.rule is Parts.UNKNOWN:
+            self._causes.append(text)
+
+    def _measure(self, rule: Parts, has_doubt: bool) -> Measurements:
+        found = replace(self.measured.known, is_checked=True, parts=self.share.parts, optimizers=self._scalings)
+        if not self._losses or (has_doubt and rule is Parts.UNKNOWN):
+            return found
+        if rule is Parts.UNKNOWN:  # Another site's part might be read otherwise.
+            rule = next(iter(self._losses.counted_as)) if len(self._losses.counted_as) == 1 else Parts.EVEN
+        return replace(found, parts=rule, losses=tuple(sorted(self._losses.reader.seen)))
 
     def _explain(self, comparison: Comparison) -> tuple[str, str]:
         if self.first:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from anabranch.objectives.comparison import Comparison
+from anabranch.utils.shares import Parts
 
 _ADD = (
     "let each site add a whole batch of its own, with host --no-split-batches. Each step then sees more examples, so "
@@ -12,6 +13,19 @@ _COMPARES = (
     "The loss probably compares the examples of a batch, as in-batch negatives do, or is divided by a count of its "
     "own, such as that of its positives."
 )
+_RULES = {
+    Parts.SUM: ("as those of a sum", 'pass loss_reduction="sum" to spread'),
+    Parts.MEAN: ("by their examples", 'pass loss_reduction="mean" to spread'),
+    Parts.DIVIDED: ("by the number that divides the loss", "pass that to replica.average_gradients(tokens=n)"),
+}
+
+
+def describe_rule(rule: Parts) -> str:
+    """Return the sentences on a loop whose parts add up by that `rule`, and not as its loss shows. Or "" for none."""
+    if rule not in _RULES:
+        return ""
+    way, remedy = _RULES[rule]
+    return f"The parts add up {way}. Only a job that `host` has checked knows that. For any other, {remedy}."
 
 
 def explain_loop(comparison: Comparison, warnings: Sequence[str]) -> tuple[str, str]:

@@ -16,8 +16,11 @@ Each loop has one `Feed`. Nothing here knows the optimizer, or the framework tha
       weighing.py        the correction of the weights by that
       gradient_weight.py the hooks that apply a weight
       part_check.py      a trainer's comparison of a microbatch with its parts
-      loop_losses.py     the losses of a user's own loop
+      measured.py        what the job's check or another site has measured
+      loop_losses.py     the losses of a step of a user's own loop
+      loop_reading.py    the meaning of each
       backward.py        the hook that sees those
+      backward_probe.py  what the loop's own hooks do to their gradients
     samplers.py          the conventions of torch's loaders
     accelerate.py        those of Accelerate's
 """

@@ -1,10 +1,12 @@
 """The denominator of a loss, as autograd's graph shows it.
 
 Only the top of the graph is read: any plain numbers that scale the loss, and below those one node that is the whole
-loss. A sum of several losses shows nothing, and neither does a compiled one.
+loss. A sum of several losses shows nothing, and neither does a compiled one. `read_terms` looks into a sum.
 """
 
+import ctypes
 import math
+from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -25,6 +27,8 @@ _OVER_ROWS = frozenset({"MultiMarginLoss", "MultilabelMarginLoss"})
 _LOSSES = _OVER_LABELS | _OVER_VALUES | _OVER_ROWS
 _TERMS = frozenset({"Pow", "Abs", "Relu", "ClampMin", "LogSigmoid", "Softplus"})  # Each ends a loss of one value.
 _ARITHMETIC = frozenset({"Add", "Sub", "Rsub", "Mul", "Div"})
+_PROPORTIONAL = _ARITHMETIC | {"Pow", "Abs", "Relu", "ClampMin", "MseLoss", "SmoothL1Loss", "HuberLoss"}
+_PROPORTIONAL |= {"Sum", "Mean", "Stack", "Cat", "Select", "Slice", "Sqrt"}
 
 
 class Kind(Enum):
@@ -47,6 +51,7 @@ class Reduction(NamedTuple):
         divisors: Those by which it is divided, in the same order.
         scale: The outermost factor, if it looks like that of a `GradScaler`, or else 1.
         is_empty: Whether the loss has no terms, as in a part without labels.
+        is_clamped: Whether it is 0 and was divided by 1, as in such a part if its count is kept above 0.
     """
 
     kind: Kind = Kind.UNKNOWN
@@ -56,6 +61,29 @@ class Reduction(NamedTuple):
     divisors: tuple[float, ...] = ()
     scale: float = 1.0
     is_empty: bool = False
+    is_clamped: bool = False
+
+
+class InnerMean(NamedTuple):
+    """A mean within a sum's terms. It has `averaged` that many values for each of those that it has `kept`."""
+
+    averaged: int
+    kept: int
+    has_first: bool  # whether it is over the first dimension
+
+
+class SumTerms(NamedTuple):
+    """The terms of a sum, down to the model's outputs.
+
+    Attributes:
+        size: Their number, or 0 if a mask has selected them or it is not known.
+        divisors: The numbers by which they are divided. NaN stands for weights.
+        means: The means in them.
+    """
+
+    size: int
+    divisors: list[float]
+    means: list[InnerMean]
 
 
 def read_reduction(loss: object) -> Reduction:
@@ -87,7 +115,65 @@ def read_reduction(loss: object) -> Reduction:
     reduction = _read_node(node, reduction)
     has_no_terms = reduction.kind is Kind.MEAN and not reduction.terms
     is_empty = has_no_terms or 0 in (*reduction.factors, *reduction.divisors) or _divides_by_zero(node)
-    return reduction._replace(is_empty=is_empty)
+    is_clamped = reduction.divisors[-1:] == (1,) and not loss.detach().any()
+    return reduction._replace(is_empty=is_empty, is_clamped=is_clamped)
+
+
+def is_divided_by(loss: Tensor, count: Tensor) -> bool:
+    """Return whether the top of the graph of `loss` divides by that very tensor, and not just by an equal number."""
+    node = _skip_conversions(loss.grad_fn, loss.output_nr)
+    while (number := _read_number(node)) is not None:
+        if _name(node) == "Div" and isinstance(number, Tensor) and number.data_ptr() == count.data_ptr():
+            return True
+        [node] = _list_inputs(node)
+    return False
+
+
+def read_terms(loss: Any) -> SumTerms:
+    """Return the terms of a `loss` whose kind is `Kind.SUM`.
+
+    Example:
+        >>> read_terms((torch.ones(8, 2, requires_grad=True) / 4).mean(0).abs().sum())
+        SumTerms(size=2, divisors=[4.0], means=[InnerMean(averaged=8, kept=2, has_first=True)])
+    """
+    top = _skip_conversions(loss.grad_fn, loss.output_nr)
+    while _read_number(top) is not None:
+        [top] = _list_inputs(top)
+    nodes = [top, *(node for each in _list_inputs(top) for node in _iter_term_nodes(each))]
+    nodes = nodes if _is_proportional(top) else [top]
+    divisors = [divisor for divisor in map(_read_inner_divisor, nodes) if divisor is not None]
+    size = 0 if _name(top) != "Sum" or any(map(_is_mask, nodes)) else math.prod(get_saved(top, "self_sym_sizes"))
+    return SumTerms(size, divisors, [_read_mean(node) for node in nodes if _name(node) == "Mean"])
+
+
+def _is_proportional(node: Any) -> bool:
+    """Return whether a factor on the inputs of `node` may act as one on its values."""
+    return _name(node) in _PROPORTIONAL or _is_mask(node)
+
+
+def _iter_term_nodes(node: Any, depth: int = 0) -> Iterator[Any]:
+    yield node
+    for each in _list_inputs(node) if depth < _MAX_DEPTH and _is_proportional(node) else ():
+        yield from _iter_term_nodes(each, depth + 1)
+
+
+def _read_inner_divisor(node: Any) -> float | None:
+    if _name(node) in _LOSSES:
+        return math.nan if any(get_saved(node, name) is not None for name in ("weight", "pos_weight")) else None
+    constant = _get_constant(node)
+    if constant is None or (isinstance(constant, Tensor) and constant.dtype == torch.bool):
+        return None
+    if _read_number(node) is None or not float(constant):
+        return math.nan
+    return abs(float(constant) if _name(node) == "Div" else 1 / float(constant))
+
+
+def _read_mean(node: Any) -> InnerMean:
+    sizes = get_saved(node, "self_sym_sizes") or (1,)
+    saved = get_saved(node, "dim") or range(len(sizes))
+    dimensions = {ctypes.c_int64(each).value % len(sizes) for each in saved}  # A negative one is saved as unsigned.
+    averaged = math.prod(sizes[each] for each in dimensions)
+    return InnerMean(averaged, math.prod(sizes) // max(1, averaged), 0 in dimensions)
 
 
 def _read_node(node: Any, reduction: Reduction) -> Reduction:
@@ -103,9 +189,12 @@ def _read_node(node: Any, reduction: Reduction) -> Reduction:
     # Any other mean may be over tasks or features, after one over the examples.
     if name == "Mean" and _is_selection(*_list_inputs(node)):
         return reduction._replace(kind=Kind.MEAN, terms=float(math.prod(sizes)))
-    if name == "Sum" and sizes and _name(*_list_inputs(node)) not in ("Stack", "Mean"):
-        return reduction._replace(kind=Kind.SUM if _has_terms(*_list_inputs(node)) else Kind.TOTAL, terms=sizes[0])
-    return reduction
+    if name != "Sum" or not sizes:
+        return reduction
+    [summed] = _list_inputs(node)
+    if _name(summed) == "Stack" or (_name(summed) == "Mean" and _read_mean(summed).has_first):
+        return reduction
+    return reduction._replace(kind=Kind.SUM if _has_terms(summed) else Kind.TOTAL, terms=sizes[0])
 
 
 def _count_terms(node: Any) -> float | None:

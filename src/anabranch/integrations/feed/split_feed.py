@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
 from anabranch.integrations.feed import accelerate
@@ -16,6 +17,8 @@ from anabranch.integrations.feed.base import Feed, ItemCounter
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
 from anabranch.integrations.feed.job_order import JobOrder
 from anabranch.integrations.feed.loop_losses import LoopLosses, measure_gradients
+from anabranch.integrations.feed.loop_reading import LoopReader
+from anabranch.integrations.feed.measured import JobMeasurements
 from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.part_check import PartCheck, Trainee
 from anabranch.integrations.feed.part_loader import PartLoader
@@ -32,6 +35,7 @@ from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_order import SplitOrder
 from anabranch.integrations.feed.weighing import Count, PartWeights
+from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -39,6 +43,7 @@ from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
+from anabranch.utils.shares import Parts
 from anabranch.utils.status import announce
 
 T = TypeVar("T")
@@ -57,6 +62,7 @@ class SplitFeed(Feed):
         sites: The sites.
         processes: The processes of this one.
         module: The model.
+        optimizers: Its optimizers.
         declared: The script's `loss_reduction`, if it has named one.
         examples: The size of the site's data, if the script has named that.
         is_weighted: Whether the sites count by those sizes even if they seem to have the same data.
@@ -68,6 +74,7 @@ class SplitFeed(Feed):
         recipe: The job's recipe, once the loop has named its loader.
         first: The first site of a job of trainers, from then on too.
         weights: The owner of the gradients' weights.
+        measured: What the job knows of its training.
     """
 
     def __init__(
@@ -75,6 +82,7 @@ class SplitFeed(Feed):
         sites: ElasticGroup | None,
         processes: SiteProcesses | None,
         module: nn.Module,
+        optimizers: Sequence[Optimizer],
         declared: str | None = None,
         examples: int | None = None,
         *,
@@ -82,12 +90,14 @@ class SplitFeed(Feed):
     ) -> None:
         super().__init__(sites)
         self._module = module
+        self._optimizers = optimizers
         self._undo = ExitStack()
         self._declared = declared
         self._examples = examples
         self._is_weighted = is_weighted
         self.processes = processes or SiteProcesses()
         self.weights = PartWeights(module, self.processes, self._undo)
+        self.measured = JobMeasurements(sites)
         self._losses: LoopLosses | None = None  # of a user's own loop
         self._check: PartCheck | None = None  # of a trainer
         self._gpus = 1
@@ -102,7 +112,7 @@ class SplitFeed(Feed):
         self._is_in_part = False
         self._has_stepped = False
         self._had_tokens = False  # whether the loop has named those of its last step
-        self._is_on_trial = False  # whether a trainer's passes may be trials, as before it has counted its part
+        self._has_part = False  # Until a trainer has counted its step's part, its passes may be trials.
         self._first_microbatch = 1
         self._reported_count = 0
         self._reported_at = time.monotonic()
@@ -136,10 +146,16 @@ class SplitFeed(Feed):
         return SplitOrder(loader, parts, self._begin_part)
 
     def _watch_losses(self, loader: Any, recipe: Recipe) -> None:
-        losses = LoopLosses(self._module, self.weights, self._declared, self._warn)
+        known = self.measured.known
+        reader = LoopReader(self._declared)
+        reader.accumulation = accelerate.get_accumulation(loader)
+        reader.rule = known.parts if known.losses else Parts.UNKNOWN
+        reader.ruled = set(known.losses)
+        losses = LoopLosses(self._module, self.weights, reader, self._warn)
         losses.sum_scale = self.processes.size * recipe.microbatch / recipe.batch
         losses.has_several = recipe.batch > recipe.microbatch
-        losses.accumulation = accelerate.get_accumulation(loader)
+        losses.is_one_process = self.processes.size == 1
+        losses.has_one_optimizer = len(self._optimizers) == 1
         self._losses = losses
         if self._counter:
             self._undo.enter_context(watching_backward(losses.watch))
@@ -180,7 +196,10 @@ class SplitFeed(Feed):
         own_checksum = order.hash_data()
         proposal = proposal._replace(checksum=COUNTS_DATA + own_checksum)
         self._gpus = own.gpus if own else 1
+        is_resumed = bool(self.state.any())
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
+        self.measured.adopt(is_resumed=is_resumed)
+        adopt_scalings(self._optimizers, self.measured.known.optimizers)
         if has_own_loop:
             check_one_microbatch(proposal, recipe)
         if recipe != proposal:
@@ -290,8 +309,8 @@ class SplitFeed(Feed):
     @property
     def may_complete_gradient(self) -> bool:
         if self._losses:  # The factor of a sum waits until the step, and so does a loop's count of its tokens.
-            return not (self._losses.is_sum or self._had_tokens)
-        return self.weights.is_last_microbatch and not self._is_on_trial
+            return not (self._losses.awaits_step or self._had_tokens)
+        return self.weights.is_last_microbatch and self._has_part
 
     def preview_count(self) -> Count | None:
         if self._has_tokens:
@@ -367,10 +386,15 @@ class SplitFeed(Feed):
     def check_parts(self, trainee: Trainee) -> None:
         """Let `prepare_part` compare the microbatches of that trainer with their parts, before any is cut."""
         self._check = PartCheck(self._module, trainee, self.share, self.weights, self.processes, self._declared)
+        if self.measured.known.is_checked:
+            self._check.follow(self.measured.known.parts)
+
+    def may_compare(self, part: StepPart) -> bool:
+        """Return whether `prepare_part` may run trial passes before `part`."""
+        return bool(self._check and self._check.is_due(part))
 
     def prepare_part(self, part: StepPart, loader: PartLoader) -> None:
         """Make the comparison if it is due before `part`, which comes from `loader`. Collective."""
-        self._is_on_trial = True
         if self._check:
             with self._sites.membership.activity.doing("compares") if self._sites else nullcontext():
                 self._check.prepare(part, loader)
@@ -386,17 +410,20 @@ class SplitFeed(Feed):
             except (MemoryError, RuntimeError) as error:
                 if not (is_out_of_memory(error) and loader.can_shrink):
                     raise
-            # Only now has the error let go of the activations.
-            self.weights.end_step()
-            self._module.zero_grad(set_to_none=True)
+            self._discard_step()  # Only now has the error let go of the activations.
             loader.shrink()
             size = format_count(loader.capacity.microbatch, "example")
             notice(f"This site has run out of memory, and now computes at most {size} at once. The batch stays whole.")
             work = restart
 
+    def _discard_step(self) -> None:
+        self._has_part = False
+        self.weights.end_step()
+        self._module.zero_grad(set_to_none=True)
+
     def count_part(self, part: StepPart) -> None:
         """Let the site's next step count by the items of `part` too, unless that is spare."""
-        self._is_on_trial = False
+        self._has_part = True
         self.share.is_spare = part.is_spare
         self.weights.begin_part(part)
         if self._counter:
@@ -414,7 +441,10 @@ class SplitFeed(Feed):
 
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch, and report a new share."""
+        self._has_part = False
         self.weights.end_step()
+        if self._losses:
+            self._losses.end_step()
         self._report_share()
 
     def _report_share(self) -> None:

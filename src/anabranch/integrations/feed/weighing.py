@@ -114,8 +114,12 @@ class PartWeights:
 
     def multiply(self, factor: float) -> None:
         """Multiply the weight of the present microbatch by `factor`."""
-        self.weights[-1] *= factor
-        self._gradient_weight.set(self.weights[-1] * self._scale)
+        self.replace(self.weights[-1] * factor)
+
+    def replace(self, weight: float) -> None:
+        """Give the following gradients of the present microbatch that `weight`."""
+        self.weights[-1] = weight
+        self._gradient_weight.set(weight * self._scale)
 
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch."""
@@ -170,7 +174,7 @@ class PartWeights:
         if reduction.is_empty:
             return 0.0
         if self.rule is Parts.DIVIDED and reduction.kind in (Kind.SUM, Kind.TOTAL):
-            return abs(math.prod(reduction.divisors) / math.prod(reduction.factors))
+            return 0.0 if reduction.is_clamped else abs(math.prod(reduction.divisors) / math.prod(reduction.factors))
         if self.rule in (Parts.MEAN, Parts.DIVIDED):
             return _UNREAD
         if reduction.kind is Kind.MEAN:

@@ -25,6 +25,7 @@ from anabranch.integrations.spread.autosave import (
 from anabranch.integrations.spread.directory import LoopDirectory, is_complete
 from anabranch.integrations.spread.loop_arguments import LoopArguments
 from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.integrations.spread.retries import list_rates, note_failure
 from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.setup import Setup
 from anabranch.integrations.spread.state import MODULE_PREFIX
@@ -80,7 +81,7 @@ class LoopCheckpoints:
         self._header = {
             "options": list_options(strategy),
             "agreement": {"the shapes of the parameters": shapes, **arguments.plan.agreement},
-            "rates": self._list_rates(),
+            "rates": list_rates(self._setup.optimizers),
         }
         sites = self._setup.elastic_group
         autosave = Autosave(self._directory, progress.workers, self._collect, undo, is_site=sites is not None)
@@ -130,6 +131,7 @@ class LoopCheckpoints:
 
     def _save_interrupted(self, autosave: Autosave) -> None:
         if autosave.try_to_save():
+            note_failure(self._directory, self._setup.optimizers, self._header["rates"])
             announce(f"Saved step {self._progress.steps:,} in {self._directory.path}. The same command resumes it.")
 
     def _list_untrained(self) -> dict[str, Tensor]:
@@ -189,7 +191,7 @@ class LoopCheckpoints:
         optimizers = self._setup.optimizers
         if (len(content["optimizers"]), len(content["schedulers"])) != (len(optimizers), len(self._progress.schedules)):
             raise CheckpointError(f"The checkpoint in {path} has other optimizers or schedulers than this.")
-        rates = self._list_rates()
+        rates = list_rates(optimizers)
         for optimizer, state in zip(optimizers, content["optimizers"], strict=True):
             load_optimizer(optimizer, state)
             has_newly_loaded_state(optimizer)  # The strategy's state is loaded too.
@@ -243,10 +245,6 @@ class LoopCheckpoints:
             if schedule.is_per_pass:
                 schedule.rewind()
         self._progress.passes.defer(restore)
-
-    def _list_rates(self) -> list[float]:
-        groups = [group for optimizer in self._setup.optimizers for group in optimizer.param_groups]
-        return [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
 
     def _load_finished(self, content: dict[str, Any], steps: int) -> None:
         for runner in self._runners:

@@ -21,7 +21,7 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.models import extra_state
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import check_local_path, make_folder, make_writable_folder
-from anabranch.utils.platforms import delete_file, try_lock
+from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 from anabranch.utils.tensorfile import write_tensors
 from anabranch.utils.torch_compat import to_local
 
@@ -116,6 +116,14 @@ class LoopDirectory:
         header = _decode_header(tensors["header"], path)
         content = extra_state.decode(tensors["content"], _CPU)
         return header, _map_leaves(lambda x: tensors[x[_TENSOR]] if isinstance(x, dict) else x, content)
+
+    def set_aside(self, number: int) -> Path:
+        """Move the checkpoint with that `number` to a folder from which no loop resumes, and return that."""
+        path = self.path / "failed-attempt"
+        if path.exists():
+            delete_tree(path)
+        rename(self.locate(number, 0).parent, path)
+        return path
 
     def delete_old(self, rank: int) -> None:
         """Delete the files of `rank` in all but the newest checkpoints, which all processes must have written."""

@@ -14,7 +14,8 @@ class MeanState(Enum):
 
     NONE = auto()
     GIVEN = auto()  # The loop has the mean, and has not stepped.
-    OUTDATED = auto()  # It has run another backward pass since.
+    EXTENDED = auto()  # It has added another backward pass to that, such as a penalty's.
+    OUTDATED = auto()  # It has dropped the mean, and run another backward pass.
     OWED = auto()  # It has skipped an update that other sites have taken.
 
 
@@ -37,7 +38,7 @@ class EarlyStep:
         self.state = MeanState.GIVEN
         for parameter in () if self._is_hooked else self._parameters:
             if parameter.requires_grad:
-                self._undo.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))  # type: ignore[no-untyped-call]
+                self._undo.enter_context(parameter.register_hook(self._note_gradient))  # type: ignore[no-untyped-call]
         self._is_hooked = True
 
     def end(self) -> None:
@@ -48,7 +49,7 @@ class EarlyStep:
     @property
     def is_open(self) -> bool:
         """Whether the loop has got the mean, and no optimizer has stepped with it."""
-        return self.state in (MeanState.GIVEN, MeanState.OUTDATED)
+        return self.state in (MeanState.GIVEN, MeanState.EXTENDED, MeanState.OUTDATED)
 
     def withdraw(self) -> None:
         """Note that no step waits for the mean any more. An update that the loop owes stays owed."""
@@ -71,4 +72,5 @@ class EarlyStep:
 
     def _note_gradient(self, _: Tensor) -> None:
         if self.state is MeanState.GIVEN:
-            self.state = MeanState.OUTDATED
+            has_mean = any(p.grad is not None for p in self._parameters)
+            self.state = MeanState.EXTENDED if has_mean else MeanState.OUTDATED

@@ -24,6 +24,7 @@ from anabranch.integrations.spread.arguments import (
     group_parameters,
 )
 from anabranch.integrations.spread.connection import get_torch_ranks
+from anabranch.integrations.spread.private_hooks import keeping_private
 from anabranch.integrations.spread.runner_group import RunnerGroup
 from anabranch.integrations.spread.setup import ENDLESS, Setup
 from anabranch.integrations.spread.state import StateFormat
@@ -130,7 +131,9 @@ class Spread:
             from anabranch.integrations.feed.split_feed import SplitFeed  # It loads the package `sites`.
 
             is_weighted = bool(getattr(strategy, "weight_by_examples", False))
-            feed = SplitFeed(sites, setup.site_processes, module, loss_reduction, examples, is_weighted=is_weighted)
+            feed = SplitFeed(
+                sites, setup.site_processes, module, setup.optimizers, loss_reduction, examples, is_weighted=is_weighted
+            )
             setup = replace(setup, split=feed)
         setup.events.total_steps = steps
         self._setup = setup
@@ -167,11 +170,12 @@ class Spread:
             if site:  # an error on any rank so far reaches all others
                 comm.barrier()
                 site.barrier()
-        self._undo.enter_context(module.register_forward_pre_hook(no_sync))
+        self._undo.enter_context(keeping_private(module.register_forward_pre_hook(no_sync)))
         hook = LoadHook(self._announce_load)
         for submodule in module.modules():
             if not isinstance(submodule, torch.jit.ScriptModule):
-                self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+                handle = submodule.register_load_state_dict_post_hook(hook)  # type: ignore[no-untyped-call]
+                self._undo.enter_context(keeping_private(handle))
         self._claims = {*setup.optimizers, *places}
         self._owner = (os.getpid(), threading.current_thread())
         with _loops_lock:
@@ -618,8 +622,9 @@ class Spread:
 
 @atexit.register
 def _close_unfinished() -> None:
-    """Save and name the loops that an error or a missing `finish` has left open until the program exits."""
-    has_failed = hasattr(sys, "last_value")
+    """Save, report and name the loops that an error or a missing `finish` has left open until the program exits."""
+    error = getattr(sys, "last_value", None)
+    has_failed = error is not None
     for loop in list(_open_loops):
         if loop._finished or loop._owner[0] != os.getpid() or loop._runners[0].has_ended:
             continue
@@ -631,7 +636,10 @@ def _close_unfinished() -> None:
                 f"The program exits at step {loop.steps:,} without finish(). {effect}Call replica.finish() after the "
                 "loop and before saving the model, or use `with anabranch.spread(...) as replica`."
             )
-        if loop._checkpoints and loop._progress.workers.is_one_process:  # Others would wait for each other.
+        if error is not None and loop.comm.size > 1:  # The others would wait for this rank, and MPI's exit for them.
+            with suppress(Exception):  # The traceback has been printed.
+                loop.__exit__(type(error), error, error.__traceback__)
+        elif loop._checkpoints and loop._progress.workers.is_one_process:  # Others would wait for each other.
             with default_modes(), loop._undo, suppress(UsageError):
                 loop._rescue()
 

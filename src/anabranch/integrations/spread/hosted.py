@@ -2,7 +2,8 @@
 
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -15,13 +16,16 @@ from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
 from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned
 from anabranch.integrations.spread.wrappers import check_module, find_ddp_group, unwrap_optimizers
+from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
+from anabranch.strategies.multisite.shared_settings import list_strategy_values
 from anabranch.strategies.registry.catalogue import CATALOGUE
-from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
+from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, to_option_arguments
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
+from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_compat import is_dtensor
 
 Arguments = tuple[StrategyLike, dict[str, Any]]
@@ -50,6 +54,7 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     with nullcontext((strategy, options)) if process.is_joining else completing as (strategy, options):
         replica = spread(module, optimizer, strategy, **options)
     HostedSite.read().leave_receipt("joined")
+    process.has_trained = True
     process.open_sites += 1
     call_at_end(replica, _end_job)
     return replica
@@ -71,7 +76,7 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
     check_same_coordinator(
         hosted.token_file, passed.get("join", passed.get("store")), passed.get("token"), passed.get("token_file")
     )
-    job_strategy, splits = _find_job_options(hosted, may_resume=may_resume)
+    job_strategy, splits = _find_job_options(hosted, passed, may_resume=may_resume)
     added: dict[str, Any] = {"start_sites": hosted.start_sites}
     if not passed.keys() & {"token", "token_file"}:
         added["token_file"] = hosted.token_file
@@ -112,8 +117,8 @@ def _end_job(error: BaseException | None) -> None:
         process.job_number += 1
 
 
-def _find_job_options(hosted: HostedSite, *, may_resume: bool) -> tuple[str | None, bool]:
-    """Return the job's strategy, and whether it splits its batches."""
+def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume: bool) -> tuple[str | None, bool]:
+    """Return the job's strategy with those options that the script has not `passed`, and whether it splits batches."""
     if hosted.is_first:
         return hosted.strategy, hosted.split_batches
     if may_resume and (noted := hosted.read_note("options")):
@@ -124,12 +129,25 @@ def _find_job_options(hosted: HostedSite, *, may_resume: bool) -> tuple[str | No
         prepare_codec(FewBits(4), torch.zeros(1, device="cpu"))
         job = lobby.wait_for_turn()
     assert job is not None
-    name = job.definition.options.get("strategy")
-    # It comes from another machine, and any other name could be the path of code to import.
-    strategy = name if isinstance(name, str) and name in CATALOGUE else None
+    strategy = _describe_strategy(job.definition.options, passed)
     splits = bool(job.splits or job.definition.splits)
     hosted.write_note("options", {"strategy": strategy, "split_batches": splits})
     return strategy, splits
+
+
+def _describe_strategy(options: Mapping[str, Any], passed: Collection[str]) -> str | None:
+    """Return the text of the strategy that a job with these `options` has, without the defaults and the `passed`."""
+    name = options.get("strategy")
+    # It comes from another machine, and any other name could be the path of code to import.
+    if not (isinstance(name, str) and name in CATALOGUE):
+        return None
+    parsed = parse_strategy(name)
+    defaults = list_strategy_values(parsed.make(DEFAULT_RULE))
+    words = [name]
+    for option in sorted(parsed.capabilities.takes.keys() - {"offload", *passed}):
+        if options.get(option) not in (None, defaults.get(option)) and to_standard_name(option) not in passed:
+            words += to_option_arguments(to_standard_name(option), options[option])
+    return shlex.join(words)
 
 
 def _check_ranks(module: object, options: Mapping[str, Any]) -> None:

@@ -301,7 +301,7 @@ def spread(
 
                 if elastic and not name and "backup" in loop:
                     raise UsageError("backup needs a name that the site has at each start. Pass site too.")
-                managed = LoopArguments(loop, name)
+                managed = LoopArguments(loop, name, optimizers)
                 elastic = elastic and replace(elastic, plan=managed.plan)
             is_finished = bool(managed and managed.is_finished)
 

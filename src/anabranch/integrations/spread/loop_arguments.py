@@ -1,13 +1,16 @@
 """The arguments with which `spread` takes over parts of a loop: its end, its schedule and its checkpoints."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+
+from torch.optim import Optimizer
 
 from anabranch.backup import has_backups
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.directory import LoopDirectory, is_complete
 from anabranch.integrations.spread.plan import LoopPlan, describe_agreement
+from anabranch.integrations.spread.retries import begin_attempt
 from anabranch.integrations.spread.schedule import Schedule
 from anabranch.models import extra_state
 from anabranch.utils.status import announce
@@ -19,6 +22,7 @@ class LoopArguments:
     Args:
         arguments: Those of `steps`, `scheduler`, `out`, `backup` and `agree` that were given.
         site: The name that the site has at each start, or "".
+        optimizers: The loop's optimizers.
 
     Attributes:
         plan: The loop's length, and what must agree.
@@ -27,7 +31,7 @@ class LoopArguments:
         is_finished: Whether its directory holds the end of its training.
     """
 
-    def __init__(self, arguments: Mapping[str, Any], site: str) -> None:
+    def __init__(self, arguments: Mapping[str, Any], site: str, optimizers: Sequence[Optimizer]) -> None:
         plan = LoopPlan.of(arguments.get("steps"))
         self.plan = replace(plan, agreement=describe_agreement(arguments.get("agree", {})))
         schedulers = arguments.get("scheduler", [])
@@ -39,6 +43,7 @@ class LoopArguments:
         self.is_finished = False
         if self.directory:
             extra_state.encode("scheduler", [schedule.state_dict() for schedule in self.schedules])  # to fail early
+            begin_attempt(self.directory, optimizers)
             header = self.directory.read_newest_header()
             self.plan = replace(
                 self.plan,

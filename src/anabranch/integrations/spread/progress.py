@@ -63,6 +63,7 @@ class LoopProgress:
         if stepper := runners[0].stepper:
             stepper.early.feed = self.feed
         self.drawn_batches = 0
+        self._stepped_batches = 0  # those of them that belong to whole steps
         self._plateaus = list[SharedPlateau]()
         self._first_rate = 0.0
         self._thread = threading.current_thread()
@@ -143,8 +144,8 @@ class LoopProgress:
 
     @property
     def order(self) -> tuple[int, int]:
-        """The seed of the batches, and the number that have been drawn."""
-        return self.seed, self.drawn_batches
+        """The seed of the batches, and the number that the steps so far have had. After an error, more were drawn."""
+        return self.seed, self._stepped_batches
 
     def describe(self) -> dict[str, Any]:
         """Return the loop's place, for its checkpoint."""
@@ -159,6 +160,7 @@ class LoopProgress:
     def restore(self, order: Sequence[int], steps: int, place: Mapping[str, Any]) -> None:
         """Continue with the `order` and the `place` that the loop had after `steps` steps."""
         self.seed, self.drawn_batches = order
+        self._stepped_batches = self.drawn_batches
         self._counted_steps = steps
         for runner, idle_steps in zip(self._runners, place.get("idle_steps", ()), strict=False):
             runner.idle_steps = idle_steps
@@ -233,6 +235,7 @@ class LoopProgress:
     def count_missed_batches(self) -> None:
         """Count a batch for each step that the job has taken without this site, which thus repeats none."""
         self.drawn_batches += max(0, self.steps - self._counted_steps)
+        self._stepped_batches = self.drawn_batches
         self._counted_steps = self.steps
 
     def make_step_spare(self) -> bool:
@@ -318,6 +321,7 @@ class LoopProgress:
         if self.steps == self._counted_steps:  # Another optimizer has yet to step.
             return
         self._counted_steps = self.steps
+        self._stepped_batches = self.drawn_batches
         self.own_steps += 1
         self.feed.end_step()
         self.end_if_due()

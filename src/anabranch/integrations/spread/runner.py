@@ -133,6 +133,7 @@ class Runner:
         self.has_ended = False
         self._is_waiting = False  # whether a hook runs within a wait for the other sites
         self._has_ignored_step = False
+        self._evaluations = 0  # of the loop's closures
         self._hooks = ExitStack()
         self._early_step = EarlyStep(self.flat.parameters, self._hooks)
         self._is_updating = False  # whether an optimizer may have changed its state in a step that has not ended
@@ -281,7 +282,8 @@ class Runner:
         `scaler` is the user's `GradScaler`, or None.
         """
         averages = self._capabilities.averages_gradients or self.is_exact
-        self._end_outdated_step()
+        if self._early_step.state in (MeanState.EXTENDED, MeanState.OUTDATED):
+            self.end_skipped_update()
         if not averages or self._has_begun or self._scaler_prepared or self.has_ended:
             return
         if scaler is not None and scaler.is_enabled():
@@ -483,7 +485,11 @@ class Runner:
             return None
 
         def evaluate() -> Any:  # Lightning computes the gradients in the closure
+            earlier = self._evaluations
             loss = closure()
+            if self._evaluations != earlier:  # The hook has run twice, so that closure is a wrapper like this one.
+                return loss
+            self._evaluations += 1
             with self._setup.guard(is_whole=True):
                 if self._prepared:  # the closure has called `average_gradients`
                     self._prepared = False

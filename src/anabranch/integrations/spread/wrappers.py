@@ -22,6 +22,7 @@ from anabranch.integrations.compat import (
     is_fsdp1_parameter,
     set_hidden_ddp_sync,
 )
+from anabranch.integrations.spread.private_hooks import keeping_private
 from anabranch.models.flat import DEVICE_MAP_REMEDY
 from anabranch.models.state import ModuleState, is_dense
 from anabranch.objectives.base import is_all_finite
@@ -249,10 +250,7 @@ class NoSyncHook:
         self._disable_sync(get_running_ddp())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle or deep-copy this hook as an empty placeholder, so that the hooked module can still be saved.
-
-        The copy holds no communicator.
-        """
+        """Pickle the empty placeholder that a module from a release up to 0.7 contains. It holds no communicator."""
         return type(self), (nn.Module(), ExitStack())
 
     def _disable_replicate(self, module: nn.Module) -> None:
@@ -265,7 +263,8 @@ class NoSyncHook:
         if wrapper is not None and self._should_disable(wrapper):
             was_enabled = set_hidden_ddp_sync(module, enabled=False)
             self._undo.callback(set_hidden_ddp_sync, module, enabled=was_enabled)
-            self._undo.enter_context(module.register_forward_pre_hook(self))  # a loop may turn it back on
+            # A loop may turn it back on.
+            self._undo.enter_context(keeping_private(module.register_forward_pre_hook(self)))
 
     def _should_disable(self, wrapper: DistributedDataParallel) -> bool:
         if wrapper in self._disabled:
@@ -307,7 +306,7 @@ class NoSyncHook:
 class LoadHook:
     """A hook that calls `callback` when the module loads a state dict.
 
-    It does nothing in a copy of the module.
+    The modules that releases up to 0.7 have pickled contain this class, without a callback.
     """
 
     def __init__(self, callback: Callable[[], None] | None = None) -> None:

@@ -128,6 +128,8 @@ class SiteStatus:
     """Whether those are only its offer to the other sites. `ProgressMeter` -> `Polling`."""
     recipe: list[float] | None = None
     """The batch and the seed on which a user's loop has settled, if the job splits it. `Polling` -> `Polling`."""
+    measurements: str | None = None
+    """The text of the `Measurements` that it has of that loop. `Membership` -> `Membership`."""
 
     # The state that it receives.
 

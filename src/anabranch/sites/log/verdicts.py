@@ -198,7 +198,8 @@ def _is_reference(arrival: Arrival) -> bool:
 def are_identical(one: Arrival, other: Arrival) -> bool:
     """Return whether two sites seem to have computed the same update."""
     has_equal_totals = math.isclose(one.total, other.total, rel_tol=_EQUAL, abs_tol=100 * _EQUAL * one.norm)
-    return _is_reference(one) and math.isclose(one.norm, other.norm, rel_tol=_EQUAL) and has_equal_totals
+    are_counted = _is_reference(one) and _is_reference(other)  # A site without a part repeats another's example.
+    return are_counted and math.isclose(one.norm, other.norm, rel_tol=_EQUAL) and has_equal_totals
 
 
 def remember_norm(earlier_norm: float, accepted: Sequence[Arrival]) -> float:

@@ -14,6 +14,7 @@ from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
 from anabranch.integrations.frameworks.attachment import Attachment, TrainerParts
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
@@ -76,11 +77,6 @@ class LightningAdapter(Adapter):
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._trainer, self._split)
-
-
-def get_scaler(trainer: Any) -> Any:
-    """Return the `GradScaler` of `trainer`, or None."""
-    return getattr(trainer.precision_plugin, "scaler", None)
 
 
 def _measure_length(trainer: Any) -> Length:

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 from anabranch.integrations import compat
@@ -16,14 +17,22 @@ from anabranch.integrations.frameworks.lightning.packages import find_classes
 class LightningLosses:
     """The `Trainee` of `trainer`. Its `weights` see each loss, for as long as `attachment` lasts."""
 
-    owners: Sequence[object] = ()
-
     def __init__(self, attachment: Attachment, trainer: Any, weights: PartWeights) -> None:
         self._attachment = attachment
         self._trainer = trainer
         self._weights = weights
         self._training_step = trainer.lightning_module.training_step
-        attachment.intercept(trainer.lightning_module, "training_step", self._train)
+        attachment.intercept(trainer.strategy, "training_step", self._train)  # A patched module could not be pickled.
+
+    @property
+    def owners(self) -> Sequence[object]:
+        trainer = self._trainer  # The training step may move the schedule.
+        return [SimpleNamespace(optimizers=trainer.optimizers), *trainer.lr_scheduler_configs]
+
+    @property
+    def loss_scale(self) -> float:
+        scaler = get_scaler(self._trainer)
+        return float(scaler.get_scale()) if scaler else 1.0
 
     def _train(self, training_step: Any, *args: Any, **kwargs: Any) -> Any:
         output = training_step(*args, **kwargs)
@@ -41,7 +50,7 @@ class LightningLosses:
             trainer.loggers = [find_classes("loggers.logger.DummyLogger")[0]() for _ in trainer.loggers]
             yield
 
-    def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any]) -> None:  # noqa: ARG002
+    def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any], loss_scale: float) -> None:  # noqa: ARG002
         trainer = self._trainer
         module = trainer.lightning_module
         weights.begin_part(part)
@@ -52,7 +61,7 @@ class LightningLosses:
                 loss = get_loss(self._training_step(*arguments))
             weights.read(read_reduction(loss))
             if loss is not None:
-                module.backward(loss)
+                module.backward(loss * loss_scale)
 
     def list_arguments(self, inputs: Any, index: int) -> list[Any]:
         """Return the arguments of `training_step` for a microbatch with those `inputs`, as Lightning prepares them."""
@@ -60,6 +69,11 @@ class LightningLosses:
         batch = compat.prepare_transfer(trainer.lightning_module, trainer.precision_plugin.convert_input(inputs))
         takes_index = len(inspect.signature(self._training_step).parameters) > 1
         return [trainer.strategy.batch_to_device(batch, dataloader_idx=0), *([index] if takes_index else [])]
+
+
+def get_scaler(trainer: Any) -> Any:
+    """Return the `GradScaler` of `trainer`, or None."""
+    return getattr(trainer.precision_plugin, "scaler", None)
 
 
 def get_loss(output: Any) -> Any:

@@ -41,7 +41,7 @@ class TrainerAdapter(Adapter):
         self.site: TrainerSite | None = None
         batches = len(self._loader) if has_length(self._loader) else 0
         self.parts = TrainerParts(
-            objects["model"],
+            trainer.model,  # A tool may show its callbacks a wrapper of its own.
             [objects["optimizer"]],
             trainer.model_wrapped,
             trainer.accelerator.scaler,

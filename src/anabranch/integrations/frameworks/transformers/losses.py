@@ -1,67 +1,52 @@
-"""The scale of a `Trainer`'s losses, and the passes that compute the gradient of a site's part at that scale.
-
-The Trainer usually divides each loss by the number of microbatches. If it has counted the labels of the step, it leaves
-that to the model, which may or may not divide by the count. BERT's classifiers do not, so a step of the first site is
-the sum of its microbatches' means. Two or three trial passes find out which it is.
-"""
+"""The passes that compute the gradient of a site's part at the scale of a `Trainer`. `scale.py` finds that scale."""
 
 import copy
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from enum import Enum, auto
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.integrations.feed.cutting import StepPart, weigh_by_tokens
+from anabranch.integrations.feed.measured import JobMeasurements
 from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.integrations.feed.reduction import read_reduction
 from anabranch.integrations.feed.weighing import PartWeights
 from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.transformers.scale import (
+    ScaleFinder,
+    SeenPass,
+    count_devices,
+    read_loss_tokens,
+)
 from anabranch.models.trial import training_on_trial
-from anabranch.seeding import private_generators
 from anabranch.sites import SiteProcesses
-from anabranch.utils.memory import is_out_of_memory
-from anabranch.utils.notices import notice
+from anabranch.utils.measurements import Counting, LossScale
 
 _IGNORED_LABEL = -100
-_ROUNDING = 1e-6
-_MORE_MICROBATCHES = 4  # A power of two rounds nothing, even in half precision.
-
-
-class Counting(Enum):
-    """The use that a loss makes of the Trainer's count of the step's labels."""
-
-    DIVIDES = auto()
-    IGNORES = auto()
-    MIXES = auto()  # It divides one term, and adds another, such as that of a router.
-
-
-class LossScale(NamedTuple):
-    """The behavior of a Trainer's loss.
-
-    Attributes:
-        counting: Its use of the count.
-        is_mean: Whether it is divided by the number of microbatches.
-        is_multiplied: Whether it is multiplied by the number of devices, so that their mean becomes a sum.
-    """
-
-    counting: Counting
-    is_mean: bool
-    is_multiplied: bool = False
 
 
 class TrainerLosses:
     """The passes of a `trainer` that is a site of these `processes`, in a job with that `first` site.
 
     Construction patches the trainer for as long as `attachment` lasts. It is the trainer's `Trainee`.
+
+    Attributes:
+        scales: The finder of the losses' scale, which shares it with the job's other sites as `measured`.
     """
 
-    def __init__(self, attachment: Attachment, trainer: Any, processes: SiteProcesses, first: FirstSite) -> None:
+    def __init__(
+        self,
+        attachment: Attachment,
+        trainer: Any,
+        processes: SiteProcesses,
+        first: FirstSite,
+        measured: JobMeasurements,
+    ) -> None:
         self.owners: Sequence[object] = [trainer]
         self._attachment = attachment
         self._trainer = trainer
@@ -69,7 +54,7 @@ class TrainerLosses:
         self._first = first
         self._training_step = trainer.training_step
         self._get_batch_samples = trainer.get_batch_samples
-        self._measured: LossScale | None = None
+        self.scales = ScaleFinder(trainer, processes, measured, self._run_for_scale)
         self._on_loss: Callable[[Any], None] = lambda _: None
         self._is_trial = False
         attachment.intercept(trainer, "compute_loss", self._compute_loss)
@@ -131,69 +116,7 @@ class TrainerLosses:
         processes = self._processes
         return weigh_by_tokens(part, own_tokens, processes.sum(own_tokens)[0], processes.size), tokens
 
-    # The scale.
-
-    def find_scale(self, part: StepPart, tokens: Any, *, is_alone: bool) -> LossScale:
-        """Return the scale of the losses of `part`, which has that many `tokens`. Collective.
-
-        A site that `is_alone` and trains just as the first one needs no weights, and so no trial.
-        """
-        trainer = self._trainer
-        is_counted = read_loss_tokens(trainer, tokens) is not None
-        is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
-        if is_scaled is None:
-            is_scaled = is_counted or trainer.compute_loss_func is not None
-        assumed = LossScale(Counting.DIVIDES if is_counted else Counting.IGNORES, is_mean=not is_counted)
-        if is_alone or not is_scaled:
-            return assumed
-        if self._measured is None:
-            try:
-                self._measured = self._measure_scale(part.microbatches[0].inputs, tokens)
-            except Exception as error:  # A user's code may raise anything.
-                if is_out_of_memory(error):  # Training on the same microbatch would fail too.
-                    raise
-                self._measured = assumed
-                notice(
-                    f"A trial pass has failed ({type(error).__name__}), so the sites assume that the loss is divided "
-                    "by the Trainer's count of labels, or else by its accumulation."
-                )
-        return self._measured or assumed
-
-    def _measure_scale(self, inputs: Any, tokens: Any) -> LossScale | None:
-        """Return the scale of the loss on `inputs`, or None if that is 0 or not finite in any process."""
-        trainer = self._trainer
-        factors = list[float]()
-
-        def run(count_factor: int, microbatches: int) -> float:
-            trainer.current_gradient_accumulation_steps = microbatches
-            count = None if tokens is None else count_factor * tokens
-            with private_generators(0, trainer.args.device):
-                return float(self._training_step(self._get_model(), copy.deepcopy(inputs), count))
-
-        with self._on_trial(), self._seeing_losses(lambda loss: factors.extend(read_reduction(loss).factors[:1])):
-            loss = run(1, 1)
-            with_both = run(2, _MORE_MICROBATCHES)
-            # The one pass shows both effects, unless the count divides only a part of the loss.
-            plain = [(loss / a, loss / b) for a in (1, 2) for b in (1, _MORE_MICROBATCHES)]
-            fitting = [(a, b) for a, b in plain if loss and math.isclose(a * b / loss, with_both, rel_tol=_ROUNDING)]
-            if self._processes.any(not fitting):
-                fitting = [(run(2, 1), run(1, _MORE_MICROBATCHES))]
-            with_more_tokens, with_more_microbatches = fitting[0]
-        if self._processes.any(not (loss and math.isfinite(loss))):
-            return None
-        counting = Counting.MIXES
-        if not self._processes.any(not math.isclose(2 * with_more_tokens, loss, rel_tol=_ROUNDING)):
-            counting = Counting.DIVIDES
-        elif not self._processes.any(not math.isclose(with_more_tokens, loss, rel_tol=_ROUNDING)):
-            counting = Counting.IGNORES
-        is_mean = abs(_MORE_MICROBATCHES * with_more_microbatches - loss) < abs(with_more_microbatches - loss)
-        is_averaged = trainer.args.average_tokens_across_devices and tokens is not None
-        return LossScale(counting, is_mean, is_averaged and factors[:1] == [self._devices])
-
-    @property
-    def _devices(self) -> int:
-        args = self._trainer.args
-        return int(args.world_size * max(1, args.n_gpu))
+    # The passes.
 
     def _compute_factor(self, part: StepPart, scale: LossScale) -> float:
         """Return the factor that gives the gradient of `part` the first site's scale."""
@@ -205,10 +128,8 @@ class TrainerLosses:
         if self._is_trial:
             return 1 / count
         if scale.is_multiplied:
-            return self._first.gpus * part.origins / (count * self._devices)
+            return self._first.gpus * part.origins / (count * count_devices(self._trainer))
         return part.origins / (count * self._first.processes)
-
-    # The passes.
 
     def train(self, model: Any, part: StepPart, tokens: Any, scale: LossScale, weights: PartWeights) -> Tensor:
         """Compute the gradient of `part`, which `weigh` has returned with `tokens`. Return the process's loss."""
@@ -217,25 +138,32 @@ class TrainerLosses:
         trainer.current_gradient_accumulation_steps = len(part.microbatches)
         factor = self._compute_factor(part, scale)
         is_mixed = scale.counting is Counting.MIXES and tokens is not None
-        losses = []
+        losses = list[Tensor]()
         for microbatch in part.microbatches:
             is_last = microbatch is part.microbatches[-1]
             if not self._is_trial:
                 accelerator.sync_gradients = is_last
             weights.begin_microbatch(microbatch, factor)
             count = tokens * microbatch.fraction if is_mixed and 0 < microbatch.fraction < 1 else tokens
+            is_read = not (losses or self._is_trial) and self.scales.wants_pass(len(part.microbatches), count)
+            seen = SeenPass(count, len(part.microbatches)) if is_read else None
             with (
                 nullcontext() if is_last or self._is_trial else accelerator.no_sync(model),
-                self._seeing_losses(lambda loss: self._weigh_loss(loss, part, weights)),
+                self._seeing_losses(partial(self._weigh_loss, part, weights, seen)),
             ):
                 losses.append(self._training_step(model, microbatch.inputs, count))
+            if seen:
+                seen.result = float(losses[-1])
+                self.scales.learn(seen)
         total = torch.zeros((), device=trainer.args.device)
         for weight, loss in zip(weights.weights, losses, strict=True):
             if weight:
                 total += weight * factor * loss
         return total
 
-    def _weigh_loss(self, loss: Any, part: StepPart, weights: PartWeights) -> None:
+    def _weigh_loss(self, part: StepPart, weights: PartWeights, seen: SeenPass | None, loss: Any) -> None:
+        if seen:
+            seen.add_loss(loss)
         if weights.wants_loss:
             weights.read(read_reduction(loss))
         gpus = self._trainer.args.n_gpu
@@ -249,40 +177,35 @@ class TrainerLosses:
         model = self._trainer.model_wrapped
         return model.module if isinstance(model, DistributedDataParallel) else model
 
+    @property
+    def loss_scale(self) -> float:
+        scaler = self._trainer.accelerator.scaler
+        return float(scaler.get_scale()) if scaler else 1.0
+
     @contextmanager
     def silenced(self) -> Iterator[None]:
         trainer = self._trainer
         with ExitStack() as undo:
             self._attachment.replace(self, "_is_trial", True, undo)
             self._attachment.replace(trainer, "log", lambda *_, **__: None, undo)
-            self._attachment.replace(trainer.accelerator, "scaler", None, undo)  # Its first scales overflow.
+            self._attachment.replace(trainer.accelerator, "scaler", None, undo)
             yield
 
-    @contextmanager
-    def _on_trial(self) -> Iterator[None]:
-        """Let passes leave no trace. A comparison has already copied the weights for that."""
-        model = self._trainer.model
-        with ExitStack() as stack:
-            if self._is_trial:
-                stack.callback(model.zero_grad, set_to_none=True)
-            else:
-                stack.enter_context(self.silenced())
-                stack.enter_context(training_on_trial(model, self._trainer))
-            yield
+    def _run_for_scale(self, inputs: Any, seen: SeenPass) -> None:
+        """Run the pass `seen` on `inputs` with the modes of training, which compiled code has been compiled for."""
+        trainer = self._trainer
+        with self.silenced(), training_on_trial(trainer.model, trainer), self._seeing_losses(seen.add_loss):
+            trainer.current_gradient_accumulation_steps = seen.microbatches
+            seen.result = float(self._training_step(self._get_model(), copy.deepcopy(inputs), seen.count))
 
-    def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any]) -> None:
+    def run_trial(self, part: StepPart, weights: PartWeights, whole: Callable[[], Any], loss_scale: float) -> None:
         part, tokens = self.load(part)
-        scale = self.find_scale(part, tokens, is_alone=False)
+        scale = self.scales.get(tokens)
         part, tokens = self.weigh(part, tokens, scale, lambda: [whole()])
         weights.begin_part(part)
+        device = self._trainer.args.device.type
+        self._trainer.accelerator.scaler = torch.amp.GradScaler(device, loss_scale) if loss_scale != 1 else None
         self.train(self._get_model(), part, tokens, scale, weights)
-
-
-def read_loss_tokens(trainer: Any, tokens: Any) -> float | None:
-    """Return the `tokens` that `trainer` has counted for a step, or None unless it leaves its losses to those."""
-    if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
-        return None
-    return float(torch.as_tensor(tokens).flatten()[0])
 
 
 def _without_labels(inputs: Any) -> Any:

@@ -25,9 +25,9 @@ from anabranch.integrations.compat import (
 )
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer
-from anabranch.integrations.frameworks.transformers.losses import read_loss_tokens
 from anabranch.integrations.frameworks.transformers.padding import ignore_padding, pad_step
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall
+from anabranch.integrations.frameworks.transformers.scale import read_loss_tokens
 from anabranch.integrations.frameworks.transformers.split import TrainerSplit, set_loss_divisor
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.strategies.registry.declaration import capabilities_of

@@ -77,7 +77,7 @@ class TrainerSplit:
         assert first is not None
         self._is_like_first = this_site[1:] == first[1:]
         set_loss_divisor(attachment, self._trainer, first.divisor)
-        self._losses = TrainerLosses(attachment, self._trainer, feed.processes, first)
+        self._losses = TrainerLosses(attachment, self._trainer, feed.processes, first, feed.measured)
         if self._own.group > 1:
             check_one_microbatch(self._own, self._loader.order.recipe)
         else:
@@ -102,10 +102,13 @@ class TrainerSplit:
 
     def _prepare_part(self, count: int) -> tuple[StepPart, Any]:
         part, tokens = self._losses.load(self._read_step(count))
-        # A comparison also measures the scale, and on fewer examples.
-        self._feed.prepare_part(part, self._loader)
-        is_alone = self._feed.share.fraction == 1 and self._is_like_first and not part.is_cut
-        self._scale = self._losses.find_scale(part, tokens, is_alone=is_alone or self._own.group > 1)
+        feed = self._feed
+        is_alone = feed.share.fraction == 1 and self._is_like_first and not (part.is_cut or feed.may_compare(part))
+        if is_alone or self._own.group > 1:  # It trains just as the first site would, so it needs no weights.
+            self._scale = self._losses.scales.assume(tokens)
+        else:
+            self._scale = self._losses.scales.find(part.microbatches[0].inputs, tokens)
+        feed.prepare_part(part, self._loader)
         part, tokens = self._losses.weigh(part, tokens, self._scale, self._load_whole)
         self._feed.count_part(part)
         return part, tokens

@@ -1,0 +1,109 @@
+"""The manual lists each function of another library that Anabranch replaces for the whole process."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import anabranch
+
+ROOT = Path(anabranch.__file__).parent
+MANUAL = Path(__file__).resolve().parents[1] / "docs/reference/replaced-functions.md"
+
+# By file and target in the source, the names that the manual must have.
+REPLACED = {
+    "cli/main.py: warnings.showwarning": ["warnings.showwarning"],
+    "comm/torch/mesh.py: sys.excepthook": ["sys.excepthook"],
+    "distributed/backend.py: sys.excepthook": ["sys.excepthook"],
+    "experiments/comparison/interface.py: warnings.showwarning": ["warnings.showwarning"],
+    "integrations/checking/patches.py: F.*": ["torch.nn.functional.dropout", "scaled_dot_product_attention"],
+    "integrations/checking/patches.py: LRScheduler.step": ["LRScheduler.step"],
+    "integrations/checking/patches.py: owner.*": ["torch.save", "safetensors.torch.serialize_file"],
+    "integrations/feed/backward.py: torch.autograd.backward": ["torch.autograd.backward"],
+    "launcher/hooks.py: os.mkdir": ["os.mkdir"],
+    "launcher/hooks.py: sys.excepthook": ["sys.excepthook"],
+    "launcher/hooks.py: warnings.showwarning": ["warnings.showwarning"],
+    "launcher/trainers.py: kind.__init__": ["ModelCheckpoint", "CSVLogger", "TensorBoardLogger"],
+    "launcher/trainers.py: module.Trainer.train": ["transformers.Trainer.train"],
+    "launcher/trainers.py: module.TrainingArguments.__post_init__": ["TrainingArguments.__post_init__"],
+    "launcher/trainers.py: package.Trainer.fit": ["lightning.Trainer.fit"],
+}
+# These only look alike. Each is a setting, or belongs to Anabranch or to a single object.
+OTHERS = {
+    "_exports.py: sys.modules[package].__class__",
+    "cli/diagnostics/library.py: mpi4py.rc.initialize",
+    "comm/simulated/scheduler.py: coroutine.wait",
+    "comm/simulated/world.py: scheduler.on_death",
+    "comm/simulated/world.py: scheduler.on_stop",
+    "data/tables/delimited.py: table.read_text",
+    "experiments/process.py: sys.argv",
+    "integrations/feed/own_order.py: stream.set_epoch",
+    "integrations/frameworks/ddp_sites.py: wrapper.register_comm_hook",
+    "integrations/frameworks/lightning/adapter.py: attachment.before_finishing",
+    "integrations/spread/checkpoints.py: events.should_stop",
+    "integrations/spread/checkpoints.py: progress.after_step",
+    "integrations/spread/handle.py: setup.events.total_steps",
+    "launcher/trainers.py: trainer.save_checkpoint",
+    "objectives/backprop.py: parameter.grad",
+    "planning/rounds.py: optimizer.step",
+    "sites/protocol/lobby.py: client.on_poll",
+    "strategies/registry/declaration.py: kind.__init__",
+    "training/site_run.py: membership.activity.get_saved_times",
+    "utils/torch_modes.py: torch.backends.cudnn.allow_tf32",
+}
+
+
+def list_targets(node):
+    """Return the owner, the attribute and the value of each assignment to an attribute in `node`."""
+    if isinstance(node, ast.Assign):
+        return [(x.value, x.attr, node.value) for x in node.targets if isinstance(x, ast.Attribute)]
+    if isinstance(node, ast.Call) and re.fullmatch(r"setattr|.*patch\.object", ast.unparse(node.func)):
+        owner, name, value = [*node.args, None, None][:3]
+        return [(owner, name.value if isinstance(name, ast.Constant) else "*", value)]
+    return []
+
+
+def find_replacements(source):
+    """Return each target in `source` that belongs to an imported library, or that gets a function and is not `self`."""
+    nodes = list(ast.walk(ast.parse(source)))
+    imports = [x for x in nodes if isinstance(x, ast.Import | ast.ImportFrom)]
+    paths = {
+        x.asname or x.name.partition(".")[0]: getattr(each, "module", x.name) for each in imports for x in each.names
+    }
+    foreign = {name for name, path in paths.items() if not (path or "").startswith("anabranch")}
+    functions = {x.name for x in nodes if isinstance(x, ast.FunctionDef)}
+    targets = set()
+    for owner, name, value in (target for node in nodes for target in list_targets(node)):
+        root = re.match(r"\w*", ast.unparse(owner))[0]
+        is_partial = isinstance(value, ast.Call) and ast.unparse(value.func).endswith("partial")
+        is_function = is_partial or isinstance(value, ast.Lambda) or getattr(value, "id", None) in functions
+        if root in foreign or (is_function and root not in ("self", "cls")):
+            targets.add(f"{ast.unparse(owner)}.{name}")
+    return targets
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [
+        ("import torch\ntorch.nn.Module.train = wrap(1)", "torch.nn.Module.train"),
+        ("from torch.nn import functional as F\nsetattr(F, name, other)", "F.*"),
+        ("def patch(module):\n  def fit(): pass\n  module.Trainer.fit = fit", "module.Trainer.fit"),
+        ("setattr(owner, 'save', lambda: None)", "owner.save"),
+    ],
+)
+def test_each_way_to_replace_a_function_is_found(source, target):
+    assert find_replacements(source) == {target}
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_source_replaces_only_the_listed_functions():
+    texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in ROOT.rglob("*.py")}
+    targets = {f"{name}: {target}" for name, text in texts.items() for target in find_replacements(text)}
+    assert targets - OTHERS == REPLACED.keys()
+
+
+def test_manual_names_each_of_them():
+    manual = MANUAL.read_text("utf-8")
+    assert [name for names in REPLACED.values() for name in names if f"`{name}`" not in manual] == []
