@@ -44,6 +44,24 @@ def end_step(step):
         raise RuntimeError("stopped as planned")
 
 
+@torch.compile(backend="eager", dynamic=True)
+def add_fused_losses(logits, labels):
+    """A loss that fits in memory only if it is compiled."""
+    if not torch.compiler.is_compiling():
+        raise torch.OutOfMemoryError("CUDA out of memory.")
+    return F.cross_entropy(logits[:, :-1].mT, labels[:, 1:], reduction="sum")
+
+
+def compute_fused_loss(outputs, labels, num_items_in_batch):
+    return add_fused_losses(outputs.logits, labels) / num_items_in_batch
+
+
+def compute_small_loss(outputs, labels, num_items_in_batch):
+    """A loss whose gradient underflows in float16 unless it is scaled."""
+    total = F.cross_entropy(outputs.logits[:, :-1].mT.float(), labels[:, 1:], reduction="sum")
+    return 1e-5 * total / num_items_in_batch
+
+
 def make_language_model():
     import transformers
 
@@ -90,6 +108,7 @@ def train_with_transformers():
         save_steps=2,
         logging_steps=1,
         use_cpu=True,
+        fp16="float16" in options,
         disable_tqdm=True,
     )
     optimizer = CountedAdamW([p for p in model.parameters() if p.requires_grad], 0.001)
@@ -97,6 +116,12 @@ def train_with_transformers():
     trainer = transformers.Trainer(
         model, arguments, train_dataset=data, optimizers=(optimizer, None), callbacks=[Callback]
     )
+    if "fused" in options:
+        trainer.compute_loss_func = compute_fused_loss
+    if "float16" in options:  # Accelerate makes no scaler on a CPU.
+        trainer.compute_loss_func = compute_small_loss
+        trainer.accelerator.native_amp = True
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu")
     trainer.train()
     losses.extend(each["loss"] for each in trainer.state.log_history if "loss" in each)
     return model

@@ -107,6 +107,22 @@ def test_job_with_a_quantized_base_or_a_schedule_in_its_step_equals_its_lone_run
     assert_like_alone(sites, alone)
 
 
+@pytest.mark.full_only
+@pytest.mark.parametrize("flag", ["--check", "--no-check"])
+def test_loss_that_fits_only_if_it_is_compiled_keeps_its_microbatch_and_its_result(flag, start):
+    alone = start(*TRAINER[1:], "transformers", "fused", program=[PYTHON], place="alone")
+    run = start(*TWO_SITES, flag, "--", *TRAINER, "transformers", "fused")
+    assert_like_alone(read_results(run), alone)
+    output = " ".join(run.output.split())
+    assert "has run out of memory" not in output
+    assert ("compare a batch with its parts" in output) == (flag == "--no-check")
+
+
+@pytest.mark.full_only
+def test_trial_in_float16_scales_its_loss(start):
+    assert "differs" not in start(*TWO_SITES, "--no-check", "--", *TRAINER, "transformers", "float16").finish()
+
+
 def test_sites_of_a_loop_use_the_rule_that_the_check_has_measured(start):
     runs = [
         start("host", "--try-sites", n, "--strategy", "allreduce", "--", *LOOP, "fixed-divisor", place=n) for n in "12"

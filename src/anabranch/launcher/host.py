@@ -34,7 +34,7 @@ from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
-from anabranch.utils.launch_info import HOST, OWN_COORDINATOR
+from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
 
 _MAX_SITES = 256
@@ -336,9 +336,10 @@ class _Host:
             allows_other_steps=options.allow_other_steps,
             measurements=self._record.measurements if is_first else None,
         )
-        environment = (
-            {OWN_COORDINATOR: self._local_address} | self._coordinator.environment if self._coordinator else {}
-        )
+        environment = dict[str, str]()
+        if self._coordinator:
+            environment = {OWN_COORDINATOR: self._local_address} | self._coordinator.environment
+            environment[NEW_JOB] = self._local_address if self._record.state == "new" else ""
         if options.try_sites:
             environment |= _share_machine(options.try_sites)
         log = None if is_first else self._undo.enter_context(self._get_log(name).open("wb"))

@@ -2,6 +2,7 @@
 
 import json
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -133,6 +134,7 @@ class _Process:
         job_number: The number of the job that it trains now or next. It rises when a loop has finished.
         is_joining: Whether it is inside `spread`.
         has_trained: Whether an earlier call of `spread` has returned. A check sees only the first.
+        job_options: The options of the job that it is joining, if it has just waited for those.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
         made_folders: The folders that it has created during a check.
         outputs: The output folders that a check has replaced.
@@ -142,6 +144,7 @@ class _Process:
     job_number: int = 1
     is_joining: bool = False
     has_trained: bool = False
+    job_options: Mapping[str, Any] = field(default_factory=dict)
     open_sites: int = 0
     made_folders: set[Path] = field(default_factory=set)
     outputs: list[str] = field(default_factory=list)

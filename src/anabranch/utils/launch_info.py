@@ -26,6 +26,9 @@ STORE = "ANABRANCH_STORE"
 OWN_COORDINATOR = "ANABRANCH_OWN_COORDINATOR"
 """Environment variable, set by `anabranch host`: the address of its coordinator, which needs no proxy."""
 
+NEW_JOB = "ANABRANCH_NEW_JOB"
+"""Environment variable, set by `anabranch host`: the same address, if that coordinator has never had a round."""
+
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 

@@ -71,6 +71,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.utils import gpus
+from anabranch.utils.hosted_site import process
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
@@ -203,7 +204,7 @@ class ElasticOptions:
             _report_unusable_gpu(trained_parameters(module)[0].device)
         lobby = None
         with _sharing_error(processes):
-            if processes.rank == 0:
+            if processes.rank == 0 and not process.job_options:
                 lobby = undo.enter_context(closing(Lobby(coordinator, name, may_define=self.plan.may_start)))
         # The sites wait for their turns, so they all read their models before that.
         inspection = self._inspect(module, processes)
@@ -367,8 +368,11 @@ def _sharing_error(processes: SiteProcesses) -> Iterator[None]:
 
 
 def _fetch_job_options(lobby: Lobby | None, processes: SiteProcesses) -> Mapping[str, Any]:
-    """Return the job's options from the first process's `lobby`, or none if this site is to define it. Collective."""
-    options: Mapping[str, Any] = {}
+    """Return the job's options from the first process's `lobby`, or none if this site is to define it. Collective.
+
+    A hosted site that has just waited for them needs no lobby.
+    """
+    options = process.job_options
     with _sharing_error(processes):
         if lobby and (job := lobby.wait_for_turn()):
             options = job.definition.options

@@ -93,6 +93,7 @@ def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: b
         yield strategy, {**options, **added, **passed}
     finally:
         process.is_joining = False
+        process.job_options = {}
 
 
 def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -> Iterator[Arguments]:
@@ -129,6 +130,7 @@ def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume
         prepare_codec(FewBits(4), torch.zeros(1, device="cpu"))
         job = lobby.wait_for_turn()
     assert job is not None
+    process.job_options = job.definition.options
     strategy = _describe_strategy(job.definition.options, passed)
     splits = bool(job.splits or job.definition.splits)
     hosted.write_note("options", {"strategy": strategy, "split_batches": splits})

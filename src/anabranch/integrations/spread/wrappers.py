@@ -52,7 +52,7 @@ class BufferBroadcast:
 
     def __init__(self, module: nn.Module, *, enabled: bool) -> None:
         self.enabled = enabled and next(module.buffers(), None) is not None  # DDP, too, decides this at the start
-        self._state = ModuleState(module)
+        self._state = ModuleState(module, all_frozen=True)  # It only loads buffers, so it need not hash a frozen base.
         self._owners = [
             (name and f"{name}.", owner)
             for name, owner in module.named_modules()
@@ -236,7 +236,7 @@ class NoSyncHook:
         for part in module.modules():
             self._disable_sync(part)
             self._disable_replicate(part)
-        if is_compiler_loaded() and next(module.parameters(), None) is not None:
+        if is_compiler_loaded() and dist.is_initialized() and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
             for wrapper in _find_instances(DistributedDataParallel):
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):

@@ -12,6 +12,7 @@ Like the rounds in `rounds.py`, these methods read the latest state of the job a
 """
 
 import math
+import os
 from collections import deque
 from dataclasses import replace
 from typing import Literal
@@ -43,6 +44,7 @@ from anabranch.sites.protocol.recovery import Recovery
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
+from anabranch.utils.launch_info import NEW_JOB
 
 Place = Literal["member", "pending", "outside"]
 """A site's standing in a job. It is "pending" while it is being decided, and "outside" while the site must wait."""
@@ -337,7 +339,7 @@ class Admission:
         heartbeats = [self._client.get_heartbeat(site) for site in job.roster if site != self._site]
         is_unclear = any(heartbeat.beats < 2 and heartbeat.silence < 0.5 for heartbeat in heartbeats)
         may_be_restarted = bool(settings.coordinator.host) and not (job.attempt or settings.initial_sites)
-        if may_be_restarted and self._measure("empty", True) < min(SETTLE_SECONDS, self._limit / 4):
+        if may_be_restarted and self._measure("empty", True) < find_settle_seconds(settings.coordinator, self._limit):
             return "pending", ""
         return ("pending", "") if is_unclear and not settings.initial_sites else self._claim(job)
 
@@ -714,3 +716,8 @@ class Admission:
             since = self._client.clock
         self._timers[timer] = (state, since)
         return self._client.clock - since
+
+
+def find_settle_seconds(coordinator: object, limit: float) -> float:
+    """Return how long a site with that `limit` on its waits lets others restore a job to an empty `coordinator`."""
+    return 0.0 if os.environ.get(NEW_JOB) == str(coordinator) else min(SETTLE_SECONDS, limit / 4)

@@ -14,7 +14,7 @@ from anabranch.sites.log.events import Decide
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import Job, Origin, Position, get_name, make_site_id, make_token
 from anabranch.sites.log.origins import Weights
-from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, SETTLE_SECONDS
+from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, find_settle_seconds
 from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
 from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
@@ -106,7 +106,8 @@ class Lobby:
             seconds = GRACE_TIMEOUTS * self._client.timeout
             if awaits_others and not self._list_others(job) and self._client.clock < seconds:
                 return f"the other sites, which may have changed the plan, for up to {seconds:.0f} s"
-            may_be_restored = not job.attempt and self._client.clock < min(SETTLE_SECONDS, self._limit / 4)
+            settle_seconds = find_settle_seconds(self._client.coordinator, self._limit)
+            may_be_restored = not job.attempt and self._client.clock < settle_seconds
             return _A_MOMENT if may_be_restored else ""
 
         return self._wait(find_obstacle)
