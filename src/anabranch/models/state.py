@@ -21,7 +21,7 @@ from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write,
 from anabranch.utils.torch_compat import get_buffer_table, is_dtensor, is_persistent, to_local
 
 _PIECE_BYTES = 1 << 18
-_MAX_FROZEN_BYTES = 1 << 30  # More than this on a GPU is a pretrained base, which no forward pass changes.
+_MAX_FROZEN_BYTES = 1 << 30  # More than this is a pretrained base, which no forward pass changes.
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -299,8 +299,9 @@ class StructureSnapshot:
 def preserving(module: nn.Module, *, on_host: bool = False) -> Iterator[None]:
     """Restore the parameters, buffers and attributes of `module` when the context exits.
 
-    Copies that are kept `on_host` take longer, but leave a GPU's memory to a backward pass. Those of frozen parameters
-    are always kept there. Quantized layers are left to themselves.
+    Copies that are kept `on_host` take longer, but leave a GPU's memory to a backward pass. Frozen parameters share
+    their memory with their copies, or else are copied to the host unless they are large. Quantized layers are left to
+    themselves.
     """
     structure = StructureSnapshot(module)
     layers = filter(is_quantized, module.modules())
@@ -308,10 +309,11 @@ def preserving(module: nn.Module, *, on_host: bool = False) -> Iterator[None]:
         id(x) for each in layers for x in (*each.parameters(False), *each.buffers(False)) if not x.requires_grad
     }
     dense = [x for x in (*module.parameters(), *module.buffers()) if is_dense(x) and id(x) not in quantized]
-    frozen = {id(x): x for x in dense if isinstance(x, nn.Parameter) and not (x.requires_grad or x.is_cpu)}
-    if sum(x.nbytes for x in frozen.values()) > _MAX_FROZEN_BYTES:
-        dense = [x for x in dense if id(x) not in frozen]
-    tensors = [(x, x.data, _copy_to_host(x) if on_host or id(x) in frozen else copy_values(x)) for x in dense]
+    frozen = [x for x in dense if isinstance(x, nn.Parameter) and not x.requires_grad]
+    copied = {id(x): x for x in frozen if not can_share(x) or (on_host and not x.is_cpu)}
+    if sum(x.nbytes for x in copied.values()) > _MAX_FROZEN_BYTES:
+        dense = [x for x in dense if id(x) not in copied]
+    tensors = [(x, x.data, _copy_to_host(x) if on_host or id(x) in copied else copy_values(x)) for x in dense]
     try:
         yield
     finally:
