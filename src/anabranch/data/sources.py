@@ -139,8 +139,8 @@ def load(
         >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
         (1438, 359, 10, (8, 8))
     """
-    given = dict(locals())
-    arguments = dict(given)
+    passed = dict(locals())
+    arguments = dict(passed)
     if target is not None:
         arguments |= _choose_target_defaults(target, arguments)
     config = build_config(arguments)
@@ -149,7 +149,7 @@ def load(
     if has_column_types(dataset) and test is None and not _name_typed_options(config):
         _UNTYPED_LOADERS[dataset] = partial(load_with, build_config(arguments | {"rules": UNTYPED_RULES}))
     if target is not None and rules is STABLE_RULES and test is None:
-        note_table(dataset, partial(_load_with_rules, given))
+        note_table(dataset, partial(_load_with_rules, passed))
     return dataset
 
 

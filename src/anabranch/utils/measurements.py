@@ -1,4 +1,4 @@
-"""What a site must know of a user's training, and can learn only by running it. A check measures it for a whole job."""
+"""The facts about a user's training that only running it can show. A check measures them for a whole job."""
 
 import json
 from dataclasses import dataclass, field
@@ -61,8 +61,8 @@ class Measurements:
         """Return the findings with that `text`, or none if it is missing or invalid.
 
         Example:
-            >>> found = Measurements(True, Parts.SUM, scale=LossScale(Counting.MIXES, is_mean=False))
-            >>> Measurements.parse(found.text) == found, Measurements.parse("[3]") == Measurements()
+            >>> measured = Measurements(True, Parts.SUM, scale=LossScale(Counting.MIXES, is_mean=False))
+            >>> Measurements.parse(measured.text) == measured, Measurements.parse("[3]") == Measurements()
             (True, True)
         """
         try:

@@ -217,12 +217,12 @@ class CheckedFeed(SplitFeed):
             self._causes.append(text)
 
     def _measure(self, rule: Parts, has_doubt: bool) -> Measurements:
-        found = replace(self.measured.known, is_checked=True, parts=self.share.parts, optimizers=self._scalings)
+        known = replace(self.measured.known, is_checked=True, parts=self.share.parts, optimizers=self._scalings)
         if not self._losses or (has_doubt and rule is Parts.UNKNOWN):
-            return found
+            return known
         if rule is Parts.UNKNOWN:  # Another site's part might be read otherwise.
             rule = next(iter(self._losses.counted_as)) if len(self._losses.counted_as) == 1 else Parts.EVEN
-        return replace(found, parts=rule, losses=tuple(sorted(self._losses.reader.seen)))
+        return replace(known, parts=rule, losses=tuple(sorted(self._losses.reader.seen)))
 
     def _explain(self, comparison: Comparison) -> tuple[str, str]:
         if self.first:

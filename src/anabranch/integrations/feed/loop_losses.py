@@ -114,7 +114,7 @@ class LoopLosses:
             assert isinstance(loss, Tensor)
             with measuring_hooks(loss, sees_parameters=self.is_one_process) as factors:
                 yield
-            self._judge_hooks(factors, microbatch.examples)
+            self._review_hooks(factors, microbatch.examples)
         else:
             yield
         self._norm = measure_gradients(self._parameters) if reading.is_sum or not self._is_compared else None
@@ -141,7 +141,7 @@ class LoopLosses:
             first = self._densities.setdefault(self._passes, density)
             self._is_uneven |= reduction.has_class_weights or not math.isclose(density, first, rel_tol=1e-6)
 
-    def _judge_hooks(self, factors: Sequence[float], examples: int) -> None:
+    def _review_hooks(self, factors: Sequence[float], examples: int) -> None:
         """Take into account the `factors` by which hooks have changed the gradients of a sum over those `examples`."""
         self._has_probed = True
         if not factors:

@@ -88,7 +88,7 @@ class LoopReader:
         if self._declared:
             return Reading(mean, Parts.MEAN)
         if is_plain_sum(shown):
-            is_sum, remark = self._judge_sum(read_terms(loss), examples)
+            is_sum, remark = self._classify_sum(read_terms(loss), examples)
             return Reading(shown if is_sum else mean, rule, remark if rule is Parts.UNKNOWN else "", True)
         return Reading(mean, rule, self._inspect_total(shown, examples, rule))
 
@@ -101,16 +101,16 @@ class LoopReader:
             return Parts.SUM
         return self.rule if kind in self.ruled or shown.is_empty else Parts.UNKNOWN
 
-    def _judge_sum(self, terms: SumTerms, examples: int) -> tuple[bool, str]:
+    def _classify_sum(self, terms: SumTerms, examples: int) -> tuple[bool, str]:
         """Return whether a loss that ends in a sum of these `terms` grows with its `examples`, and any doubt."""
         if self.has_dividing_hook:
             return False, ""
         for mean in terms.means:
             has_averaged = mean.averaged % examples == 0
-            has_kept = mean.kept % examples == 0
-            if has_averaged and not has_kept:
+            has_each = mean.results % examples == 0
+            if has_averaged and not has_each:
                 return False, ""
-            if mean.has_first and (has_averaged or not has_kept):
+            if mean.has_first and (has_averaged or not has_each):
                 return False, describe_doubt("The loop's loss is a sum of means", is_sum=False)
         if any(math.isclose(x, size) for x in terms.divisors for size in (examples, terms.size)):
             return False, describe_doubt("The loop's loss is a sum of divided terms", is_sum=False)

@@ -65,10 +65,10 @@ class Reduction(NamedTuple):
 
 
 class InnerMean(NamedTuple):
-    """A mean within a sum's terms. It has `averaged` that many values for each of those that it has `kept`."""
+    """A mean within a sum's terms. It has `averaged` that many values for each of its `results`."""
 
     averaged: int
-    kept: int
+    results: int
     has_first: bool  # whether it is over the first dimension
 
 
@@ -134,7 +134,7 @@ def read_terms(loss: Any) -> SumTerms:
 
     Example:
         >>> read_terms((torch.ones(8, 2, requires_grad=True) / 4).mean(0).abs().sum())
-        SumTerms(size=2, divisors=[4.0], means=[InnerMean(averaged=8, kept=2, has_first=True)])
+        SumTerms(size=2, divisors=[4.0], means=[InnerMean(averaged=8, results=2, has_first=True)])
     """
     top = _skip_conversions(loss.grad_fn, loss.output_nr)
     while _read_number(top) is not None:

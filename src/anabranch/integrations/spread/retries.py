@@ -41,7 +41,7 @@ def begin_attempt(directory: LoopDirectory, optimizers: Sequence[Optimizer]) -> 
     if any(each in failure.optimizers for each in optimizers):
         return
     if list_rates(optimizers) == failure.rates or directory.bucket:  # A backup would bring the checkpoint back.
-        announce(f"{directory.path} has the state of this program's failed attempt. To begin anew, pass another out.")
+        announce(f"{directory.path} has the state of this program's failed attempt. To start again, pass another out.")
         return
     path = directory.set_aside(failure.number)
     announce(f"This attempt has other learning rates, so it does not resume the failed one, whose state is in {path}.")
