@@ -200,7 +200,9 @@ class LoopLosses:
             self._scales_gradients = self._is_scaling(change, parts, is_exact=is_exact)
             self._last_change = change
         is_untouched = change in (None, 1) and not self._scales_gradients
-        is_added = self.is_sum and (is_untouched or not any(each.follows_graph for each in readings))
+        is_only_scaled = self._scales_gradients and not any(each.follows_graph for each in readings)
+        # A part that the loop has clipped already has the length that the whole batch would have.
+        is_added = self.is_sum and (is_untouched or is_only_scaled or self.reader.declared == "sum")
         if is_added and (items := sum(each.items for each in parts)):
             self._multiply(self.sum_scale * sum(each.examples for each in parts) / items)
         looks_like_sum = all(each.looks_like_sum for each in readings)

@@ -51,6 +51,7 @@ class LoopReader:
     """The reader of the losses of a loop that has `declared` its `loss_reduction`, or None.
 
     Attributes:
+        declared: That declaration.
         rule: The way in which the parts have been measured to add up.
         ruled: The kinds of loss on which that was measured.
         seen: The kinds that the loop has shown here.
@@ -60,7 +61,7 @@ class LoopReader:
     """
 
     def __init__(self, declared: str | None) -> None:
-        self._declared = declared
+        self.declared = declared
         self._divisor_per_example: float | None = None
         self.rule = Parts.UNKNOWN
         self.ruled = set[str]()
@@ -85,7 +86,7 @@ class LoopReader:
             return Reading(mean, rule)
         if shown.kind is Kind.MEAN and not shown.factors:
             return Reading(shown, rule)
-        if self._declared:
+        if self.declared:
             return Reading(mean, Parts.MEAN)
         if is_plain_sum(shown):
             is_sum, remark = self._classify_sum(read_terms(loss), examples)
@@ -97,7 +98,7 @@ class LoopReader:
         kind = ("scaled " if is_scaled else "") + shown.kind.name.lower()
         if not shown.is_empty:
             self.seen.add(kind)
-        if self._declared == "sum":
+        if self.declared == "sum":
             return Parts.SUM
         return self.rule if kind in self.ruled or shown.is_empty else Parts.UNKNOWN
 
