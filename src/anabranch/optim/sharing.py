@@ -27,24 +27,21 @@ def describe_optimizer(optimizer: Optimizer) -> str:
         >>> describe_optimizer(torch.optim.SGD([torch.zeros(3)], momentum=0.9))
         'SGD of torch, which keeps momentum_buffer (float32)'
     """
-    author = _find_author(type(optimizer))
+    kind = type(optimizer)
+    bases = kind.__mro__[: kind.__mro__.index(Optimizer) if issubclass(kind, Optimizer) else None]
+    packaged = [base for base in bases if hasattr(sys.modules.get(base.__module__.partition(".")[0]), "__path__")]
+    author = next(filter(_defines_step, packaged), None)
     if author is None:  # A trial step would run the script's code, with whatever that changes.
         return f"an optimizer of the script's own, with the settings {', '.join(sorted(map(str, optimizer.defaults)))}"
     # torch adds the hooks to each class that it instantiates, so a subclass's step would then run them twice.
-    kind = author if author is type(optimizer) else type(author.__name__, (author,), {})
-    layout = measure_on_trial(optimizer, _describe_layout, kind) or "an unknown state"
+    trial_kind = kind if kind is packaged[0] else type(kind.__name__, (packaged[0],), {})
+    layout = measure_on_trial(optimizer, _describe_layout, trial_kind) or "an unknown state"
     return f"{author.__name__} of {author.__module__.partition('.')[0]}, which keeps {layout}"
 
 
-def _find_author(kind: type) -> type | None:
-    """Return the class of a package whose step an optimizer of that `kind` takes. A script's own has none."""
-    for base in kind.__mro__[: kind.__mro__.index(Optimizer) if issubclass(kind, Optimizer) else None]:
-        package = base.__module__.partition(".")[0]
-        # torch copies an inherited step into each class that it instantiates.
-        is_author = getattr(vars(base).get("step"), "__qualname__", "").startswith(f"{base.__qualname__}.")
-        if is_author and hasattr(sys.modules.get(package), "__path__"):
-            return base
-    return None
+def _defines_step(kind: type) -> bool:
+    """Return whether `kind` has a step of its own. torch copies an inherited one into each class that it uses."""
+    return bool(getattr(vars(kind).get("step"), "__qualname__", "").startswith(f"{kind.__qualname__}."))
 
 
 def _describe_layout(run_trial: Callable[[TrialSettings], Trial]) -> str:

@@ -24,7 +24,6 @@ from anabranch.integrations.spread.arguments import (
     group_parameters,
 )
 from anabranch.integrations.spread.connection import get_torch_ranks
-from anabranch.integrations.spread.private_hooks import keeping_private
 from anabranch.integrations.spread.runner_group import RunnerGroup
 from anabranch.integrations.spread.setup import ENDLESS, Setup
 from anabranch.integrations.spread.state import StateFormat
@@ -34,6 +33,7 @@ from anabranch.integrations.spread.wrappers import (
     NoSyncHook,
     check_same_weights,
     find_fsdp_modules,
+    keeping_private,
     unwrap_optimizers,
 )
 from anabranch.models.state import ModuleState

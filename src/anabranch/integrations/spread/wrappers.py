@@ -1,8 +1,9 @@
 """Support for `spread`: handling of DDP and optimizer wrappers, buffer broadcasts, and weight consistency checks."""
 
 import gc
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences, hash_on_device
@@ -22,7 +24,6 @@ from anabranch.integrations.compat import (
     is_fsdp1_parameter,
     set_hidden_ddp_sync,
 )
-from anabranch.integrations.spread.private_hooks import keeping_private
 from anabranch.models.flat import DEVICE_MAP_REMEDY
 from anabranch.models.state import ModuleState, is_dense
 from anabranch.objectives.base import is_all_finite
@@ -210,6 +211,42 @@ def find_fsdp_modules(module: nn.Module) -> list[Any]:
 def _class_names(value: object) -> set[str]:
     """Return the class names of `value` and its base classes, for type checks that avoid slow imports."""
     return {kind.__name__ for kind in type(value).__mro__}
+
+
+class _Reducer:
+    """The method by which pickle and `deepcopy` take the `table` of a module's hooks apart, without the `hidden`."""
+
+    def __init__(self, table: OrderedDict[int, Any]) -> None:
+        self._table = table
+        self.hidden = set[int]()
+
+    def __call__(self, _protocol: int) -> tuple[Any, ...]:
+        return OrderedDict, (), None, None, iter([x for x in self._table.items() if x[0] not in self.hidden])
+
+
+@contextmanager
+def keeping_private(handle: RemovableHandle) -> Iterator[None]:
+    """Keep the hook with that `handle` out of its module's pickles and copies, and remove it when the context exits.
+
+    Example:
+        >>> import copy, torch
+        >>> module = torch.nn.Identity()
+        >>> with keeping_private(module.register_forward_pre_hook(lambda *_: print("seen"))):
+        ...     module(1), copy.deepcopy(module)(2)
+        seen
+        (1, 2)
+    """
+    # The user's own handles refer to this very table, so it cannot be replaced by one of a subclass.
+    table: Any = handle.hooks_dict_ref()
+    reducer = vars(table).setdefault("__reduce_ex__", _Reducer(table))
+    reducer.hidden.add(handle.id)
+    try:
+        with handle:
+            yield
+    finally:
+        reducer.hidden.remove(handle.id)
+        if not reducer.hidden:
+            del vars(table)["__reduce_ex__"]
 
 
 class NoSyncHook:

@@ -23,9 +23,10 @@ from anabranch.integrations.frameworks.transformers.scale import (
     count_devices,
     read_loss_tokens,
 )
-from anabranch.models.trial import training_on_trial
+from anabranch.models.trial import training_on_trial, without_noise
 from anabranch.sites import SiteProcesses
 from anabranch.utils.measurements import Counting, LossScale
+from anabranch.utils.torch_compat import is_compiled
 
 _IGNORED_LABEL = -100
 
@@ -192,9 +193,16 @@ class TrainerLosses:
             yield
 
     def _run_for_scale(self, inputs: Any, seen: SeenPass) -> None:
-        """Run the pass `seen` on `inputs` with the modes of training, which compiled code has been compiled for."""
+        """Run the pass `seen` on `inputs`. Compiled code stays so, since that may be what lets it fit in memory."""
         trainer = self._trainer
-        with self.silenced(), training_on_trial(trainer.model, trainer), self._seeing_losses(seen.add_loss):
+        # Other modes would compile them again.
+        has_compiled_layers = any(map(is_compiled, trainer.model_wrapped.modules()))
+        with (
+            self.silenced(),
+            training_on_trial(trainer.model, trainer),
+            nullcontext() if has_compiled_layers else without_noise(trainer.model),
+            self._seeing_losses(seen.add_loss),
+        ):
             trainer.current_gradient_accumulation_steps = seen.microbatches
             seen.result = float(self._training_step(self._get_model(), copy.deepcopy(inputs), seen.count))
 
