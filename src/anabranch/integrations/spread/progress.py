@@ -145,7 +145,8 @@ class LoopProgress:
     @property
     def order(self) -> tuple[int, int]:
         """The seed of the batches, and the number that the steps so far have had. After an error, more were drawn."""
-        return self.seed, self._stepped_batches
+        is_ending = self.steps != self._counted_steps  # The step has been taken, and now waits for its round.
+        return self.seed, self.drawn_batches if is_ending else self._stepped_batches
 
     def describe(self) -> dict[str, Any]:
         """Return the loop's place, for its checkpoint."""
