@@ -21,7 +21,7 @@ def note_table(dataset: Dataset, load: Callable[[Rules], Dataset]) -> None:
 
 def note_model(preparation: Preparation, rules: Rules) -> None:
     """Note that the program has a model with that `preparation`, whose run has had these `rules`."""
-    if preparation.kind != "table" or translate_rules(rules).content_order:
+    if preparation.kind != "table" or translate_rules(rules).content_order or _identify(preparation) in _older_models:
         return
     _older_models[_identify(preparation)] = rules
     for dataset in list(_loaders):
