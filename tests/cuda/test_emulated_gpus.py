@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from site_threads import Coordinator, RelayCoordinator
+from site_threads import Coordinator, RelayCoordinator, wait_until
 from time_limits import scale_timeout
 
 from anabranch.cli.main import main
@@ -246,6 +246,8 @@ def test_buckets_leave_a_gpu_during_the_backward_pass_without_waits_or_memory(ca
             job = {"COORDINATOR": relay.address, "TOKEN": relay.invite(number)["token"], "CASE": json.dumps(case)}
             environment = make_environment(RANK=number, EARLY="1" * is_early, **job)
             sites.append(subprocess.Popen([*command, tmp_path, "early_site"], env=environment))
+            with relay.watch() as hub:  # The order of the sites decides how a compressed mean is rounded.
+                wait_until(lambda hub=hub: hub.job.members, 100)
         assert [site.wait() for site in sites] == [0, 0]
         relay.stop()
         return json.loads((tmp_path / "site-0.json").read_text())
