@@ -27,7 +27,7 @@ def describe_optimizer(optimizer: Optimizer) -> str:
         >>> describe_optimizer(torch.optim.SGD([torch.zeros(3)], momentum=0.9))
         'SGD of torch, which keeps momentum_buffer (float32)'
     """
-    kind = type(optimizer)
+    kind: type = type(optimizer)
     bases = kind.__mro__[: kind.__mro__.index(Optimizer) if issubclass(kind, Optimizer) else None]
     packaged = [base for base in bases if hasattr(sys.modules.get(base.__module__.partition(".")[0]), "__path__")]
     author = next(filter(_defines_step, packaged), None)
