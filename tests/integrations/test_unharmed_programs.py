@@ -47,9 +47,14 @@ def test_pickle_and_copy_of_a_module_have_only_its_own_hooks():
 
 
 def test_module_that_an_earlier_release_has_pickled_with_its_hook_still_loads():
-    module = nn.Linear(1, 1)
-    module.register_load_state_dict_post_hook(LoadHook())
-    pickle.loads(pickle.dumps(module)).load_state_dict(module.state_dict())
+    module, trained, calls = nn.Linear(1, 1), nn.Linear(1, 1), []
+    module.register_load_state_dict_post_hook(LoadHook(lambda: calls.append("loaded")))
+    pickled = pickle.dumps(module)
+    assert b"anabranch.integrations.spread.wrappers" in pickled
+    restored = pickle.loads(pickled)
+    restored.load_state_dict(trained.state_dict())
+    assert torch.equal(flatten(restored), flatten(trained))
+    assert not calls
 
 
 def train_with_penalty(clears=False, **options):

@@ -214,7 +214,7 @@ def _class_names(value: object) -> set[str]:
 
 
 class _Reducer:
-    """The method by which pickle and `deepcopy` take the `table` of a module's hooks apart, without the `hidden`."""
+    """A `__reduce_ex__` for a module's `table` of hooks, which leaves the `hidden` ids out of pickles and copies."""
 
     def __init__(self, table: OrderedDict[int, Any]) -> None:
         self._table = table
