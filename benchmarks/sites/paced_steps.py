@@ -3,6 +3,7 @@
     python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; half an hour; continues if it is stopped
     python benchmarks/sites/paced_steps.py --rig --rows gigabit --repeats 1 --no-ddp
     python benchmarks/sites/paced_steps.py --rows gigabit --scale 0.05    # on loopback, with a smaller job
+    python benchmarks/sites/paced_steps.py --checks    # what `anabranch check` predicts, and how long `host`'s takes
 
 The job is `candidates/paced_job.py`, whose layers sleep where a GPU would compute. The sites run it under `anabranch
 host --no-check` and `anabranch join`. A figure is the speed-up of the later half of the steps over one machine's, as
@@ -15,14 +16,18 @@ import json
 import os
 import re
 import statistics
+import subprocess
 import sys
 import tempfile
+import time
+from contextlib import chdir
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from anabranch.launcher.check import run_check
 from candidates import paced_job
 from candidates.paced_job import Job
 from harness.commands import start_command, start_hosted, wait_for_commands
@@ -31,6 +36,7 @@ from harness.rig import add_rig_option
 from harness.sites import Hosts, open_hosts
 
 _PLAIN_STEPS = 6  # of one machine and of DDP, which are steady from their third
+_CHECK_STEPS = 20  # The check of `host` should take no longer than a run of these.
 _SETTLED_STEPS = {"allreduce": 10, "auto": 14}
 
 
@@ -122,6 +128,36 @@ def measure_row(name: str, options: argparse.Namespace) -> str:
     return f"| {' | '.join(cells)} |"
 
 
+def check_row(name: str, options: argparse.Namespace) -> str:
+    """Return the line of the table of checks for the row with that `name`."""
+    row = ROWS[name]
+    job = row.job._replace(weights=round(row.job.weights * options.scale), seconds=row.job.seconds * options.scale)
+
+    def make_command(steps: int, *arguments: str) -> list[str]:
+        return [sys.executable, paced_job.__file__, json.dumps(job._replace(steps=steps)), "ends.json", *arguments]
+
+    def predict() -> dict[str, Any]:
+        link = ["--upload", f"{row.mbit}Mbit/s", "--latency", "0ms"]
+        command = [sys.executable, "-m", "anabranch", "check", "--json", *link, "--", *make_command(1000, "site")]
+        prediction = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)["predictions"][0]
+        return {key: prediction[key] for key in ("speedup", "steps", "compress")}
+
+    def time_check() -> dict[str, Any]:
+        began = time.monotonic()
+        report = run_check(make_command(1000, "site"), times_steps=False, allows_other_steps=False)
+        checked = time.monotonic()
+        subprocess.run(make_command(_CHECK_STEPS), capture_output=True, check=True)
+        return {"verdict": report.verdict, "check": checked - began, "alone": time.monotonic() - checked}
+
+    results = Results(options.out.resolve() / "checks.jsonl")
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        predicted = results.get(f"{job} at {row.mbit}", f"{name}, check", predict)
+        times = results.get(f"{job} under host", f"{name}, host", time_check)
+    steps = "local steps" if predicted["steps"] == "local" else predicted["compress"]
+    cells = [row.title, f"{row.mbit:,.0f}", f"{predicted['speedup']:.2f}", steps, times["verdict"]]
+    return f"| {' | '.join(cells)} | {times['check']:.0f} | {times['alone']:.0f} |"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_rig_option(parser)
@@ -131,10 +167,16 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=60, help="Of the longest run. Default: 60.")
     parser.add_argument("--scale", type=float, default=1, help="A factor on the weights and the seconds of each job.")
     parser.add_argument("--no-ddp", dest="ddp", action="store_false")
+    parser.add_argument("--checks", action="store_true", help="Only check the rows with auto, on this machine.")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     options.out = options.out or Path(tempfile.mkdtemp(prefix="paced-steps-"))
     options.out.mkdir(parents=True, exist_ok=True)
+    if options.checks:
+        lines = [check_row(name, options) for name in options.rows if ROWS[name].strategy == "auto"]
+        print(f"\n| paced job | Mbit/s | predicted | steps | verdict | `host`, s | {_CHECK_STEPS} steps alone, s |")
+        print("|---|---:|---:|---|---|---:|---:|", *lines, sep="\n")
+        return
     lines = [measure_row(name, options) for name in options.rows]
     print("\n| paced job | Mbit/s | Anabranch (range) | choice of `auto` | DDP | DDP in bfloat16 |")
     print("|---|---:|---:|---|---:|---:|", *lines, sep="\n")

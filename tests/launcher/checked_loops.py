@@ -1,8 +1,9 @@
-"""Plain loops of twelve batches, by name. Each saves its weights at its end."""
+"""Plain loops whose epochs have twelve batches, by name. Each saves its weights at its end."""
 
 import os
 import sys
 from contextlib import nullcontext
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -25,7 +26,7 @@ if "RANK" in os.environ:
     model = nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 critic_optimizer = torch.optim.SGD(critic.parameters(), lr=1.0)
-scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=12)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=12 if recipe == "counted-steps" else 200)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20, enabled=recipe == "scaler")
 if recipe.isdecimal():  # the number of batches
     rows = torch.arange(16 * int(recipe)) % len(inputs)
@@ -59,8 +60,9 @@ def compute_loss(x, y):
         return 1 - 2 * (scores.sigmoid() * (x > 0)).sum() / (scores.sigmoid().sum() + (x > 0).sum())
     if recipe == "fixed-divisor":
         return F.cross_entropy(scores, y, reduction="sum") / 16
-    if recipe == "fixed-shape":
-        scores = scores.view(16, 8)
+    if recipe in ("fixed-shape", "broken"):
+        scores = scores.view(16 if recipe == "fixed-shape" else 15, 8)
+    assert middle.training or recipe != "needs-dropout"
     weight = torch.arange(1.0, 9) ** 2 if recipe == "class-weights" else None
     return F.cross_entropy(scores, y, weight, reduction="sum" if recipe == "sum" else "mean")
 
@@ -77,7 +79,9 @@ def read_ahead(batches):
 if recipe == "statistics":
     mean = torch.cat([x for x, _ in batches]).mean()
 rates = [0.01] * 12
-for index, (x, y) in enumerate(read_ahead(batches) if recipe == "prefetch" else batches):
+epochs = 1 if recipe.isdecimal() or recipe == "counted-steps" else 12 if recipe in ("accumulation", "prefetch") else 4
+passes = (enumerate(read_ahead(batches) if recipe == "prefetch" else batches) for _ in range(epochs))
+for index, (x, y) in chain.from_iterable(passes):
     model.train()
     dtype = {"bfloat16": torch.bfloat16, "scaler": torch.float16}.get(recipe)
     with torch.autocast("cpu", dtype) if dtype else nullcontext():

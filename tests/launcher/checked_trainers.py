@@ -12,6 +12,12 @@ framework, recipe, accumulation = sys.argv[1:]
 accumulation = int(accumulation)
 torch.manual_seed(0)
 rows = torch.randint(1, 32, (48 * accumulation, 8))
+if recipe == "rare-negatives":  # The second half of the epoch has another task, which the last token marks.
+    rows[len(rows) // 2 :, -1] = 0
+
+
+def is_contrasted(x):
+    return recipe == "negatives" or x[0, -1] == 0
 
 
 def contrast(vectors):
@@ -69,9 +75,10 @@ def train_with_lightning():
             super().__init__()
             self.layers = nn.Sequential(nn.Embedding(32, 16), nn.Dropout(0.2), nn.Linear(16, 32))
 
-        def training_step(self, x):
+        def training_step(self, x, batch_idx):
+            assert batch_idx < len(self.trainer.train_dataloader)
             scores = self.layers(x)
-            loss = contrast(scores) if recipe == "negatives" else F.cross_entropy(scores[:, 0], x[:, 1])
+            loss = contrast(scores) if is_contrasted(x) else F.cross_entropy(scores[:, 0], x[:, 1])
             self.log("loss", loss)
             return loss
 

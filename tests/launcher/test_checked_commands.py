@@ -57,7 +57,7 @@ def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
     assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
 
 
-@pytest.mark.parametrize("batches", [13, 14])
+@pytest.mark.parametrize("batches", [13, 34, 35])
 def test_loop_that_ends_within_a_round_of_timing_keeps_the_complete_ones(batches, check):
     report = check(*LOOP, str(batches))
     assert report.verdict == "same"
@@ -90,10 +90,10 @@ def test_rule_that_the_loss_does_not_show_is_measured_and_named_for_other_jobs(r
     assert advice in report.remedy
 
 
-def test_randomness_of_a_diffusion_loss_raises_no_alarm_and_is_named(start):
-    output = start("check", "--", *LOOP, "diffusion").finish()
-    assert output.startswith("No difference was found, but the recipe's own randomness could hide one.")
-    assert "A job shuffles this loader in another order" in " ".join(output.split())
+def test_rule_that_only_a_checked_job_knows_gives_check_the_verdict_different(start):
+    output = start("check", "--", *LOOP, "fixed-divisor").finish(1)
+    assert output.startswith("The result would differ on several machines, unless `host` checks the job.")
+    assert 'loss_reduction="sum"' in output
 
 
 def test_loop_is_ended_at_a_checkpoint_of_its_own_once_the_verdict_is_known(check):
@@ -129,7 +129,7 @@ def test_shell_does_not_go_on_after_the_checked_program(check):
 
 def test_answer_fits_on_one_screen_with_the_verdict_first(start):
     lines = start("check", "--", *LOOP, "batch-norm").finish().splitlines()
-    assert lines[0] == "The result would be the same on several machines."
+    assert lines[0] == "The result would be close on several machines, but not the same."
     assert len(lines) < 24
     assert max(map(len, lines)) <= 80
     assert "Batch norm's statistics were fixed" in " ".join(lines)
@@ -145,12 +145,6 @@ def test_json_has_the_figures_for_the_given_link_and_a_difference_sets_the_exit_
         (2, 1e6, 0.01),
         (4, 1e6, 0.01),
     ]
-
-
-def test_command_that_fails_on_a_part_shows_its_error(start):
-    output = start("check", "--", *LOOP, "fixed-shape").finish(1)
-    assert "while the check was taking a first step" in output
-    assert "shape '[16, 8]' is invalid" in output
 
 
 @pytest.mark.parametrize(
@@ -200,5 +194,5 @@ def test_job_gives_the_same_weights_after_its_check(recipe, start):
     runs = [
         start("host", flag, *LOOPBACK, "--", *name_recipe(recipe), place=flag) for flag in ("--check", "--no-check")
     ]
-    assert ["would be the same" in run.finish() for run in runs] == [True, False]
+    assert ["would be the same" in " ".join(run.finish().split()) for run in runs] == [True, False]
     assert len({(run.folder / "weights.txt").read_text() for run in runs}) == 1

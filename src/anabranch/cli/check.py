@@ -6,13 +6,14 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from anabranch.cli.launcher_arguments import parse_launcher
-from anabranch.launcher.check import CheckFailed, describe_result, run_check
+from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import check_command
+from anabranch.launcher.verdict import StepKind, describe_result, find_result, find_step_kind, without_measurements
 from anabranch.planning.checked_job import predict_job
 from anabranch.planning.homes import parse_rate
 from anabranch.simulation.cluster import Link
 from anabranch.simulation.cluster.units import parse_link_option
-from anabranch.utils.check_report import CheckReport
+from anabranch.utils.check_report import CheckReport, TimedShare
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.formatting import format_bit_rate, format_long_duration, wrap_lines
 from anabranch.utils.output import get_terminal_width, print_lines
@@ -25,6 +26,12 @@ before it saves anything. The exit code is 1 if the result would differ, and tha
 _LOCAL = Link(0.0005, 1e9 / 8)
 _HOME = Link(0.05, 20e6 / 8)
 _WORTHWHILE = 1.1
+_SLOWER_LINKS = [1.25**power for power in range(1, 26)]  # by these factors
+_SHOWN_SPEEDUP = 0.005
+_OUTRANKED = (
+    "A slower link can rank higher, because the job gives up a little speed for a more exact result wherever its link "
+    "allows that."
+)
 
 
 @dataclass(frozen=True)
@@ -47,15 +54,20 @@ def main(arguments: Sequence[str]) -> int:
     links = _choose_links(options)
     check_command(command, "anabranch check")
     try:
-        report = run_check(command, times_steps=True, allows_other_steps=options.allow_other_steps)
+        report = without_measurements(
+            run_check(command, times_steps=True, allows_other_steps=options.allow_other_steps)
+        )
     except CheckFailed as failure:
         return failure.code
     rows = _predict(report, links)
+    steps = find_step_kind(report.job)
+    if rows and len(links) == 1 and steps != "local":
+        steps = rows[0]["steps"]
     if options.json:
         figures = {name: value for name, value in asdict(report).items() if name != "measurements"}
-        print(json.dumps(figures | {"predictions": rows}, indent=2))
+        print(json.dumps({"result": find_result(report, steps)} | figures | {"predictions": rows}, indent=2))
     else:
-        print_lines(_format_answer(report, rows))
+        print_lines(_format_answer(report, rows, steps))
     return int(report.verdict == "different")
 
 
@@ -72,19 +84,30 @@ def _predict(report: CheckReport, links: dict[str, Link]) -> list[dict[str, Any]
     rows = []
     for name, link in links.items():
         for share in report.shares[1:]:
-            seconds, choice = predict_job(report.job, share, link)
+            seconds, choice = predict_job(report.job, report.shares[0], share, link)
             kind = "local" if not choice.is_exact else "exact" if choice.compress == "none" else "compressed"
-            row = {"link": name, "bytes_per_second": link.bandwidth, "latency": link.latency}
+            row: dict[str, Any] = {"link": name, "bytes_per_second": link.bandwidth, "latency": link.latency}
             row |= {"machines": share.machines, "sites": share.sites, "step_seconds": seconds}
-            rows.append(row | {"speedup": report.shares[0].seconds / seconds, "steps": kind, "strategy": choice.flags})
+            row |= {"speedup": report.shares[0].seconds / seconds, "steps": kind, "strategy": choice.flags}
+            slower = [Link(link.latency, link.bandwidth / factor) for factor in _SLOWER_LINKS]
+            if len(links) > 1:  # Otherwise the user may compare this answer with that for any other link.
+                slower = [each for each in links.values() if each.bandwidth < link.bandwidth]
+            is_outranked = any(
+                _predict_speedup(report, share, each) > row["speedup"] + _SHOWN_SPEEDUP for each in slower
+            )
+            rows.append(row | {"compress": choice.compress, "note": _OUTRANKED if is_outranked else ""})
     return rows
 
 
-def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[str]:
+def _predict_speedup(report: CheckReport, share: TimedShare, link: Link) -> float:
+    return report.shares[0].seconds / predict_job(report.job, report.shares[0], share, link).step_seconds
+
+
+def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> list[str]:
     def wrap(*paragraphs: str) -> list[str]:
         return [line for text in paragraphs for line in wrap_lines(text, min(get_terminal_width(), 100), rest="")]
 
-    verdict, *details = describe_result(report)
+    verdict, *details = describe_result(report, steps)
     if not rows:
         untimed = [] if report.verdict == "unchecked" else ["The program ended or saved before its steps were timed."]
         return wrap(verdict, *details, *untimed)
@@ -96,7 +119,7 @@ def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[
         "",
         *_format_table(report, rows),
         "",
-        *wrap(_describe_rows(report, rows)),
+        *wrap(_describe_rows(report, rows, steps)),
     ]
 
 
@@ -118,7 +141,8 @@ def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[s
         link = f"{row['link']}, {format_bit_rate(row['bytes_per_second'])}, {row['latency'] * 1000:g} ms"
         is_first = row["machines"] == rows[0]["machines"]
         figures = (str(row["machines"]), format_time(row["step_seconds"]), f"{row['speedup']:.2f}x")
-        table.append((link if is_first else "", *figures, row["steps"]))
+        steps = f"compressed ({row['compress']})" if row["steps"] == "compressed" else row["steps"]
+        table.append((link if is_first else "", *figures, steps))
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
         "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(row, "<>>><", widths, strict=True)).rstrip()
@@ -126,12 +150,17 @@ def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[s
     ]
 
 
-def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]]) -> str:
+def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> str:
     sentences = ["The times leave out the start and any evaluation."]
-    if report.verdict == "different":
+    inexact = [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]
+    if report.verdict == "different" and not report.unruled_difference:
         sentences.append("They are for split batches, which change this result.")
-    elif inexact := [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]:
-        sentences.append(f"With {' or '.join(inexact)} steps, the result is close, but not the same.")
+    elif inexact and steps == "exact":
+        sentences.append(
+            "The verdict is for exact steps, which the strategy allreduce takes on any link. With "
+            f"{' or '.join(inexact)} steps, the result is close, but not the same."
+        )
+    sentences += dict.fromkeys(row["note"] for row in rows if row["note"])
     if idle := [row for row in rows if row["sites"] < row["machines"]]:
         sentences.append(f"A batch has parts for only {idle[0]['sites']} machines.")
     if report.job.strategy not in ("", "auto", "allreduce"):

@@ -71,7 +71,9 @@ def prepare_check(
     options = parse(completed, "anabranch train", "", TrainArguments)
     if options.parallel.workers > 1:
         raise UsageError(f"A site is one worker, but the command has {options.parallel.workers}. Remove --workers.")
-    process.own_strategy = options.parallel.strategy if "strategy" in passed else ""
+    process.own_strategy = (
+        options.parallel.strategy if "strategy" in passed else (hosted.strategy or "").partition(" ")[0]
+    )
     of_sites = ("join", "site", "token_file", "min_replicas", "start_sites", "deadline", "order_site")
     parallel = replace(options.parallel, **dict.fromkeys(of_sites))  # type: ignore[arg-type]
     run = replace(options.run, backup=None, track=None)

@@ -18,7 +18,7 @@ from typing import IO
 from anabranch.errors import UsageError
 from anabranch.launcher.lines import say
 from anabranch.utils.formatting import shell_quote
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.hosted_site import NOT_JOINED, HostedSite
 from anabranch.utils.launch_info import HOSTED, is_hosted
 from anabranch.utils.platforms import (
     FORWARDED_SIGNALS,
@@ -33,8 +33,6 @@ from anabranch.utils.platforms import (
 )
 
 TICK_SECONDS = 0.1
-NOT_JOINED = 3
-"""The exit code after a command that has succeeded without being a site."""
 
 PYTHON_NAME = re.compile(r"python[\d.]*|py")
 
@@ -165,6 +163,8 @@ class Command:
         self._undo = ExitStack()
         self._undo.callback(delete_tree, Path(self.hosted.receipts), ignore_errors=True)
         paths = os.pathsep.join(filter(None, [str(_BOOT), os.environ.get("PYTHONPATH")]))
+        if log:  # For a file, Python would take the locale's encoding, which lacks what a console can show.
+            environment = {**environment, "PYTHONIOENCODING": "utf-8:backslashreplace"}
         try:
             self._process = subprocess.Popen(
                 [shutil.which(words[0]) or words[0], *words[1:]],

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
 from anabranch.launcher.lines import append_to_log, say
-from anabranch.utils.hosted_site import HostedSite, process
+from anabranch.utils.hosted_site import NOT_JOINED, HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import Notice
 from anabranch.utils.status import set_default_printer
@@ -21,6 +21,7 @@ _LINES_TO_ADD = """\
   loader = replica.prepare(loader)
   ...
   replica.finish()                               # before saving the model"""
+_EXEMPTION = "If these steps do not train the job's model, pass --allow-other-steps to the launcher."
 
 
 def patch_module(module: ModuleType) -> None:
@@ -34,6 +35,10 @@ def patch_module(module: ModuleType) -> None:
             from torch.optim.optimizer import register_optimizer_step_pre_hook
 
             register_optimizer_step_pre_hook(_check_step)
+        if hosted.check and not hosted.allows_other_steps:
+            from anabranch.launcher.own_updates import watch_updates
+
+            watch_updates(_refuse_own_updates)
         return
     from anabranch.launcher import trainers
 
@@ -58,30 +63,38 @@ def _note_new_folders() -> None:
     os.mkdir = make_and_note
 
 
-def refuse(message: str, lines: str = "") -> NoReturn:
+def refuse(message: str, lines: str = "", code: int = 2) -> NoReturn:
     """End the process with `message` and some `lines` to copy. A tool could catch an `Exception`, and train on."""
     HostedSite.read().leave_receipt("refused")
     if get_launcher_rank() == 0:
         say(message)
         if lines:
             print(lines, file=sys.stderr, flush=True)
-    raise SystemExit(2)
+    raise SystemExit(code)
 
 
 def _check_step(optimizer: object, *_: object) -> None:
     if process.is_site:
         return
     name = type(optimizer).__name__
-    exemption = "If these steps do not train the job's model, pass --allow-other-steps to the launcher."
     if process.job_number > 1:
         refuse(
             f"The program steps {name} after its job has finished, so each site would train alone. Call finish() only "
-            f"after the last epoch. {exemption}"
+            f"after the last epoch. {_EXEMPTION}"
         )
     refuse(
-        f"The program steps {name} in a loop of its own, so it would train alone. {exemption} Otherwise add these "
+        f"The program steps {name} in a loop of its own, so it would train alone. {_EXEMPTION} Otherwise add these "
         "lines, with which the script also runs without the launcher:",
         _LINES_TO_ADD,
+    )
+
+
+def _refuse_own_updates() -> None:
+    refuse(
+        "The program updates its weights without an optimizer of torch, so it cannot be a site and would train alone. "
+        f"The check has stopped it. {_EXEMPTION} Otherwise let a torch.optim.Optimizer take them, and add these lines:",
+        _LINES_TO_ADD,
+        NOT_JOINED,
     )
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.launcher.check import CheckFailed, describe_result, run_check
+from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy, format_command
 from anabranch.launcher.coordinator import (
     LOOPBACK,
@@ -29,6 +29,7 @@ from anabranch.launcher.folder import JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.sending import check_sent, choose_files, format_files
+from anabranch.launcher.verdict import describe_result, find_step_kind
 from anabranch.sites import Token, check_address, choose_address, normalize_relay_address
 from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
@@ -103,12 +104,16 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckR
         check_port(record.listen)
     say("Checking that several machines would give this job's result. --no-check skips that.")
     try:
-        report = run_check(record.command, times_steps=False, allows_other_steps=options.allow_other_steps)
+        report = run_check(
+            record.command, times_steps=False, allows_other_steps=options.allow_other_steps, strategy=record.strategy
+        )
     except CheckFailed as failure:
-        if not failure.is_stopped:
+        if failure.may_be_own:
             say("The job has not begun. If the command fails only in the check, pass --no-check.")
+        elif not failure.is_stopped:
+            say("The job has not begun.")
         return failure.code, None
-    say(" ".join(describe_result(report)))
+    say(" ".join(describe_result(report, find_step_kind(report.job))))
     if report.verdict == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
     return int(report.verdict == "different"), report

@@ -118,11 +118,22 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
 
 
 def _silence_lightning(trainer: Any, package: ModuleType, hosted: HostedSite) -> None:
-    """Keep a checked `trainer` from validating, logging and saving."""
+    """Keep a checked `trainer` from validating, logging and saving, and its `batch_idx` within an epoch."""
+    from anabranch.integrations.feed.samplers import find_length
 
     class Logger(package.loggers.logger.DummyLogger):  # type: ignore[name-defined,misc]
         save_dir = hosted.move_output("logs")
+        root_dir = save_dir
+        log_dir = save_dir
 
+    Path(Logger.log_dir).mkdir(parents=True, exist_ok=True)
+    training_step = trainer.strategy.training_step
+
+    def step_within_epoch(batch: Any, *indices: int) -> Any:
+        length = find_length(trainer.train_dataloader)  # The check takes all its steps in the first epoch.
+        return training_step(batch, *(index % length if length else index for index in indices))
+
+    trainer.strategy.training_step = step_within_epoch
     trainer.loggers = [Logger() for _ in trainer.loggers]
     trainer.limit_val_batches = 0
     trainer.save_checkpoint = lambda *_, **__: None

@@ -169,6 +169,11 @@ class GradientSampler:
                     stack.enter_context(part.register_forward_hook(watch))
             yield
 
+    @property
+    def rounding(self) -> float:
+        """A relative change of the weights that is just large enough to make each layer round differently."""
+        return self._tolerance / 300
+
     def is_noisy(self, noise: float) -> bool:
         """Return whether that distance between two gradients of one batch is more than rounding."""
         return noise > self._tolerance / _NOISE_FACTOR

@@ -3,14 +3,11 @@
 from dataclasses import replace
 from typing import NamedTuple
 
-from anabranch.planning.candidates import find_trial
 from anabranch.planning.rounds import add_link, predict_mean_step
 from anabranch.planning.sites import Site
 from anabranch.planning.topology import RelayLink
 from anabranch.simulation.cluster import Link, load_cluster
-from anabranch.strategies.registry.declaration import AUTO
-from anabranch.strategies.registry.parser import parse_strategy
-from anabranch.strategies.sync.choice import Choice, Conditions, choose
+from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, guess_link
 from anabranch.utils.check_report import CheckedJob, TimedShare
 
 
@@ -21,8 +18,11 @@ class Prediction(NamedTuple):
     choice: Choice
 
 
-def predict_job(job: CheckedJob, share: TimedShare, link: Link) -> Prediction:
-    """Return the prediction for sites with that `share` and `link`, of which one is also the coordinator."""
+def predict_job(job: CheckedJob, alone: TimedShare, share: TimedShare, link: Link) -> Prediction:
+    """Return the prediction for sites with that `share` and `link`, of which one is also the coordinator.
+
+    That one has trained `alone` before the others join, so it knows its step when it decides how to measure the link.
+    """
     conditions = Conditions(
         job.weights,
         share.sites,
@@ -36,10 +36,12 @@ def predict_job(job: CheckedJob, share: TimedShare, link: Link) -> Prediction:
         all_processes=share.sites * job.processes,
         is_split=True,
         must_be_exact=job.must_be_exact or job.strategy == "allreduce",
+        overlap_seconds=share.overlap_seconds,
     )
     topology = Site(load_cluster("ethernet-1g"), 1).repeat(share.sites, link)
     conditions = add_link(conditions, replace(topology, relay=RelayLink()))
-    trial = find_trial(parse_strategy(AUTO), conditions, 2 * link.latency) if job.may_be_exact else None
-    fixed = {"compress": "none"} if job.strategy == "allreduce" else {}
-    choice = choose(conditions._replace(may_be_exact=bool(trial and trial.is_exact)), fixed)
+    fixed = {"compress": job.compress or "none"} if job.strategy == "allreduce" or job.compress else {}
+    lone = conditions._replace(step_seconds=alone.seconds, overlap_seconds=alone.overlap_seconds, may_be_exact=True)
+    trial = choose_trial(guess_link(lone, 2 * link.latency), fixed) if job.may_be_exact else None
+    choice = choose(conditions._replace(may_be_exact=trial is not None), fixed)
     return Prediction(predict_mean_step(conditions, choice, trial), choice)

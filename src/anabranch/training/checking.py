@@ -1,16 +1,19 @@
 """The course of `anabranch check`, for a run of `anabranch train`."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import NoReturn
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
-from anabranch.integrations.checking.course import Course, Gradient, Outcome, end_for_added_batches
+from anabranch.integrations.checking.course import Course, end_for_added_batches
 from anabranch.integrations.checking.findings import explain_trainer
 from anabranch.integrations.checking.patches import without_dropout
+from anabranch.integrations.checking.requests import Gradient, Outcome, Request
+from anabranch.integrations.checking.shift import WeightShift
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.wrapped import find_counted
@@ -22,6 +25,12 @@ from anabranch.strategies.runtime.task import name_optimizer
 from anabranch.training.config.schema import Config
 from anabranch.utils.check_report import CheckedJob
 from anabranch.utils.hosted_site import process
+from anabranch.utils.shares import Parts
+
+_UNEVEN = (
+    "Some batches have microbatches that differ by one example. One machine weights those equally, and sites that cut "
+    "them weight their examples equally."
+)
 
 
 def check_task(
@@ -58,16 +67,25 @@ def check_task(
     course = Course(module, shard.share, processes, job, lambda x: explain_trainer(x, is_cut=course.is_cut))
     if config.training.dtype not in ("float32", "float64"):
         course.sampler.expect_half_precision()
+    course.length = max(1, len(shard) // shard.share.batch)
+    order = shard.shuffle(0, shard.seed)[: course.length * shard.share.batch]
+    microbatches = config.training.accumulate
+    if any(shard.count_examples(number) % microbatches for number in (0, shard.steps - 1)):
+        course.warnings[Parts.UNKNOWN].append(_UNEVEN)
+    shift = WeightShift([objective.weights])
     objective.start_epoch(shard.seed)
     requests = course.run()
     request = next(requests)
     while True:
-        batch = next(shard.batches(0, request.start % shard.steps))
+        batch = next(shard.iter_batches(0, order, course.length, request.start % course.length))
         began = time.perf_counter()
         gradients = []
         if request.is_compared:
-            with preserving(module, on_host=True), without_dropout(module), without_compiling():
-                sample = course.sampler.sample(objective.gradient(batch)[1])
+            with _comparing(request, module, objective.weights, shift):
+                gradient = objective.gradient(batch)[1]
+                sample = course.sampler.sample(gradient)
+            if request.sets_direction:
+                shift.aim([gradient])
             examples = len(shard.share.positions) if shard.share.has_microbatches else len(batch)
             gradients.append(Gradient(sample, counted.count(batch) if counted else examples))
         elif shard.share.fraction == 1:  # Only a lone site can use the fused kernels.
@@ -77,3 +95,14 @@ def check_task(
         if not objective.weights.is_cpu:
             torch.accelerator.synchronize(objective.weights.device)
         request = requests.send(Outcome(gradients, time.perf_counter() - began))
+
+
+@contextmanager
+def _comparing(request: Request, module: nn.Module, weights: Tensor, shift: WeightShift) -> Iterator[None]:
+    """Prepare `module` and its flat `weights` for a compared `request`, and restore both when the context exits."""
+    original = weights.to("cpu", copy=True)
+    with preserving(module, on_host=True), without_compiling():
+        shift.apply(request.distance)
+        with without_dropout(module) if request.is_silenced else nullcontext():
+            yield
+    weights.copy_(original)

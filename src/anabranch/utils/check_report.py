@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from anabranch.utils.files import write_json
 from anabranch.utils.hosted_site import HostedSite
@@ -27,7 +27,9 @@ class CheckedJob:
         is_on_cpu: Whether it trains without a GPU.
         may_be_exact: Whether its loop can take exact steps.
         must_be_exact: Whether it can take no others.
-        strategy: The strategy that the program itself names, unless that is `auto`.
+        strategy: The strategy that the program or its launcher names, if any.
+        compress: The codec that they name, if any.
+        alternates: Whether its optimizers step in turn, each after a backward pass of its own.
     """
 
     weights: int = 0
@@ -38,15 +40,21 @@ class CheckedJob:
     may_be_exact: bool = True
     must_be_exact: bool = False
     strategy: str = ""
+    compress: str = ""
+    alternates: bool = False
 
 
 @dataclass(frozen=True)
 class TimedShare:
-    """The `seconds` of a step at the busiest of that many equal `machines`, of which `sites` get any examples."""
+    """The `seconds` of a step at the busiest of that many equal `machines`, of which `sites` get any examples.
+
+    Its last backward pass would hide `overlap_seconds` of sending.
+    """
 
     machines: int
     sites: int
     seconds: float
+    overlap_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -58,8 +66,9 @@ class CheckReport:
         cause: The likely cause of a difference, or the reason why nothing could be compared.
         remedy: What to do about that, or else what a job without a check would need.
         batches: The number of compared batches.
-        difference: The distance between their gradients and those of their parts.
-        noise: The distance between two gradients of the whole batches.
+        difference: The largest distance between the gradient of one and that of its parts. If random numbers could
+            not be lined up, it is that of all such batches together.
+        noise: The distance between two gradients of the same whole batches, or 0 if no repeat was needed.
         limit: The largest difference that would have passed.
         has_dropout: Whether dropout had to be turned off.
         has_batch_norm: Whether batch statistics had to be held fixed.
@@ -68,6 +77,13 @@ class CheckReport:
         outputs: The absolute paths of the folders to which the command's trainer would write.
         is_reshuffled: Whether a job would draw the examples in another order than the program alone.
         measurements: The text of the `Measurements` that a job of the program would use.
+        has_noise: Whether random numbers of the training step change its gradient.
+        has_augmentation: Whether loading an example again gives another.
+        unruled_difference: The difference in a job that lacks those measurements, if that is too large.
+        warnings: What a site would have said about its parts, beside the `cause`.
+        place: The words that name the batch that differs, if earlier ones did not.
+        is_complete: Whether the program has run until the check had compared all the batches that it wanted to.
+        length: The length of the parts' gradients over that of the whole ones, if only that has shown a difference.
     """
 
     verdict: Verdict
@@ -84,6 +100,13 @@ class CheckReport:
     outputs: tuple[str, ...] = ()
     is_reshuffled: bool = False
     measurements: str | None = None
+    has_noise: bool = False
+    has_augmentation: bool = False
+    unruled_difference: float | None = None
+    warnings: tuple[str, ...] = ()
+    place: str = ""
+    is_complete: bool = True
+    length: float | None = None
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""
@@ -95,10 +118,8 @@ class CheckReport:
         with suppress(FileNotFoundError):
             content = json.loads(Path(hosted.receipts, _REPORT).read_bytes())
             shares = tuple(TimedShare(**each) for each in content["shares"])
-            return cls(
-                **content
-                | {"job": CheckedJob(**content["job"]), "shares": shares, "outputs": tuple(content["outputs"])}
-            )
+            lists = {"shares": shares, "outputs": tuple(content["outputs"]), "warnings": tuple(content["warnings"])}
+            return cls(**content | lists | {"job": CheckedJob(**content["job"])})
         return None
 
 
@@ -110,13 +131,28 @@ TOO_FEW_STEPS = CheckReport(
 )
 
 
-def write_progress(hosted: HostedSite, text: str) -> None:
-    """Tell the launcher what the check is doing."""
-    write_json(Path(hosted.receipts, _PROGRESS), text)
+class Progress(NamedTuple):
+    """What a check is `doing`.
 
+    Attributes:
+        part: The examples that the loop has got and those of its whole batch, if it has only a part of that.
+        is_altered: Whether the check has changed how the program runs, as by turning its dropout off.
+        is_aligning: Whether it also replaces the program's random numbers.
+    """
 
-def read_progress(hosted: HostedSite) -> str:
-    """Return the last text of `write_progress`, or ""."""
-    with suppress(OSError, ValueError):
-        return str(json.loads(Path(hosted.receipts, _PROGRESS).read_bytes()))
-    return ""
+    doing: str = ""
+    part: tuple[int, int] | None = None
+    is_altered: bool = False
+    is_aligning: bool = False
+
+    def write(self, hosted: HostedSite) -> None:
+        """Tell the launcher."""
+        write_json(Path(hosted.receipts, _PROGRESS), list(self))
+
+    @classmethod
+    def read(cls, hosted: HostedSite) -> "Progress":
+        """Return the last that the command has written, which is empty before its first step."""
+        with suppress(OSError, ValueError):
+            doing, part, *flags = json.loads(Path(hosted.receipts, _PROGRESS).read_bytes())
+            return cls(doing, part and tuple(part), *flags)
+        return cls()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -13,6 +14,9 @@ from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
 Event = Literal["python", "joined", "refused", "checked"]
+
+NOT_JOINED = 3
+"""The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
 
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
@@ -37,6 +41,7 @@ class HostedSite:
         allows_other_steps: Whether optimizers may step while the process is no site.
         check: What the command is only run to find out. It then has no token, and its output goes to `receipts`.
         measurements: For the first site, the text of what the job's check has measured.
+        aligns_noise: Whether a check may give the parts of a batch the random numbers of the whole.
     """
 
     version: str
@@ -52,6 +57,7 @@ class HostedSite:
     allows_other_steps: bool = False
     check: Literal["", "result", "result and speed"] = ""
     measurements: str | None = None
+    aligns_noise: bool = True
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -139,6 +145,8 @@ class _Process:
         made_folders: The folders that it has created during a check.
         outputs: The output folders that a check has replaced.
         own_strategy: The strategy that a checked script has named, if any.
+        own_compress: The codec that it has named, if any.
+        began: The time at which it has loaded Anabranch.
     """
 
     job_number: int = 1
@@ -149,6 +157,8 @@ class _Process:
     made_folders: set[Path] = field(default_factory=set)
     outputs: list[str] = field(default_factory=list)
     own_strategy: str = ""
+    own_compress: str = ""
+    began: float = field(default_factory=time.time)
 
     @property
     def is_site(self) -> bool:

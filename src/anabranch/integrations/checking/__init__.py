@@ -1,8 +1,14 @@
 """The part of `anabranch check` that runs inside the checked program.
 
-    course.py    the steps that a check asks of any loop, and its verdict
+    requests.py  a step that a check asks of any loop, and its outcome
+    course.py    the sequence of those steps, and the report
+    comparer.py  the steps that compare one batch with its parts
+    evidence.py  the distances that these give, and the verdict
+    timing.py    the steps that time the shares of equal machines
+    noise.py     random draws that give each example the same numbers in a whole batch and in a part
+    shift.py     weights that have moved from their start
     findings.py  the cause and the remedy of a difference
-    feed.py      the feed that leads a user's loop or a trainer through those steps
+    feed.py      the feed that leads a user's loop or a trainer through the steps
     patches.py   the changes to torch, which end with the process
 
 `training/checking.py` takes the same course with Anabranch's own trainer.

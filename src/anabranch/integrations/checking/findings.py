@@ -2,7 +2,9 @@
 
 from collections.abc import Sequence
 
+from anabranch.integrations.feed.loop_reading import is_doubt
 from anabranch.objectives.comparison import Comparison
+from anabranch.utils.check_report import Verdict
 from anabranch.utils.shares import Parts
 
 _ADD = (
@@ -21,18 +23,37 @@ _RULES = {
 
 
 def describe_rule(rule: Parts) -> str:
-    """Return the sentences on a loop whose parts add up by that `rule`, and not as its loss shows. Or "" for none."""
+    """Return the sentences on parts that add up by that `rule`, and not as they first seemed to. Or "" for none."""
+    if rule is Parts.DIFFERENT:
+        return (
+            "Some microbatches differ from their parts, so the sites must take whole ones. Only a job that `host` has "
+            "checked knows that."
+        )
     if rule not in _RULES:
         return ""
     way, remedy = _RULES[rule]
     return f"The parts add up {way}. Only a job that `host` has checked knows that. For any other, {remedy}."
 
 
-def explain_loop(comparison: Comparison, warnings: Sequence[str]) -> tuple[str, str]:
-    """Return the cause and the remedy for a user's own loop, to which a site would have given these `warnings`."""
+def list_warnings(warnings: Sequence[str], verdict: Verdict) -> list[str]:
+    """Return each of a site's `warnings` once, without the doubts about its loss that the `verdict` has settled."""
+    return [each for each in dict.fromkeys(warnings) if not (verdict == "same" and is_doubt(each))]
+
+
+def explain_loop(comparison: Comparison, warnings: Sequence[str], declared: str | None) -> tuple[str, str]:
+    """Return the cause and the remedy for a user's own loop, to which a site would have given these `warnings`.
+
+    `declared` is its `loss_reduction`, if it has named one.
+    """
     if warnings:
         cause, _, remedy = warnings[0].rpartition(". ")
         return f"{cause}.", remedy
+    if comparison.is_scaled and declared == "sum":
+        return (
+            "It mainly has another length, so the loss is not the sum that the script has declared. It may be a mean, "
+            "or be divided by a count of its own, such as that of its positives.",
+            f"Remove loss_reduction, and check again. If the parts still differ, {_ADD}",
+        )
     if comparison.is_scaled:
         return (
             "It mainly has another length, as if the loss were a sum, or were divided by a fixed number.",

@@ -43,7 +43,7 @@ class Feed(ABC):
     It opens the loaders, counts the items by which a step is weighted, and begins and ends the data of each step.
 
     Attributes:
-        is_endless: Whether neither a pass nor the job ends, because the loop is only checked.
+        is_endless: Whether the job has no last step, because the loop is only checked.
     """
 
     is_endless = False
@@ -110,6 +110,6 @@ class Feed(ABC):
     def _add_up(self, tokens: float) -> float:
         return self._sites.membership.processes.sum(tokens)[0] if self._sites else tokens
 
-    def iter_endlessly(self, batches: Iterator[Any], length: int) -> Iterator[Any]:  # noqa: ARG002
-        """Yield a pass of a feed that `is_endless`, from `batches` that would end after that `length`."""
+    def iter_checked_pass(self, batches: Iterator[Any], length: int) -> Iterator[Any]:  # noqa: ARG002
+        """Yield a pass of that `length` from the endless `batches`, for a feed that `is_endless`."""
         return batches

@@ -15,6 +15,7 @@ A loss that the Trainer divides by the tokens of its process or site is a sum, s
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
@@ -39,6 +40,8 @@ class Microbatch(NamedTuple):
         fraction: Its part of that one's examples.
         is_last: Whether the site has no later piece of that one.
         labels: The number of its labels, if the trainer counts those.
+        rows: The positions of its examples in the recipe's microbatch.
+        origin_size: The number of that one's examples.
     """
 
     inputs: Any
@@ -48,6 +51,8 @@ class Microbatch(NamedTuple):
     fraction: float = 1.0
     is_last: bool = True
     labels: float | None = None
+    rows: Sequence[int] = ()
+    origin_size: int = 0
 
 
 @dataclass(frozen=True)
@@ -256,8 +261,10 @@ def _weigh_pieces(pieces: list[_Run], least: int, examples: int) -> list[Microba
             anchor = positions[0] if positions else 0
             others = sorted({*range(len(items))} - {*positions}, key=lambda position: abs(position - anchor - 0.25))
             positions = [*positions, *others][:least]
-        inputs = [items[position] for position in sorted(positions)]
+        rows = sorted(positions)
+        inputs = [items[row] for row in rows]
         origin = 0 if examples else number
         is_last = last[origin] == index
-        microbatches.append(Microbatch(inputs, sizes[index] / mean, len(inputs), origin, fractions[index], is_last))
+        microbatch = Microbatch(inputs, sizes[index] / mean, len(inputs), origin, fractions[index], is_last)
+        microbatches.append(microbatch._replace(rows=rows, origin_size=len(items)))
     return microbatches

@@ -25,6 +25,7 @@ class JobOrder:
 
     Attributes:
         length: The batches in a pass. For a stream, it is 0 until the end has been seen.
+        may_end_short: Whether the last of those may have fewer examples than the others.
         turn: The number of the present pass.
         index: That of the present batch in it.
         is_reshuffled: Whether the order differs from that of the loader alone, as far as the drawn batches show.
@@ -46,6 +47,8 @@ class JobOrder:
             self._limit = limit and limit * source.microbatch
         items = min(source.length, self._limit or source.length)
         self.length = math.ceil((items - items % self._multiple) / self._size)
+        is_regular = bool(source.length) and not (source.has_own_batches or source.is_collated)
+        self.may_end_short = not is_regular or items < self.length * self._size
         self._rest: Iterator[WholeBatch] = iter(())
         self._drawn = 0
         self._ahead = dict[int, WholeBatch]()
@@ -101,12 +104,12 @@ class JobOrder:
         """Return a checksum of the length and of the first batch."""
         return _hash([self.seek(0, 0), self.source.length])
 
-    def hash_data(self) -> int:
-        """Return a checksum of the order and of a few examples."""
+    def hash_data(self, seed: int = 0) -> int:
+        """Return a checksum of the order and of a few examples, whose random augmentation has that `seed`."""
         if self.source.is_stream:
             return self.hash_order()
         indices = list(islice(chain.from_iterable(self.seek(0, 0)), _HASHED_EXAMPLES))
-        return _hash(self.source.summarize(indices, _hash), self.hash_order())
+        return _hash(self.source.summarize(indices, _hash, seed), self.hash_order())
 
 
 def _hash(value: Any, checksum: int = 0) -> int:

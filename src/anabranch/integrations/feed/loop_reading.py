@@ -14,6 +14,10 @@ from anabranch.utils.shares import Parts
 UNREAD = Kind.UNKNOWN.name.lower()
 """The kind of a loss whose graph shows nothing."""
 
+_DECLARE = (
+    'Pass loss_reduction="sum" to spread if the gradient grows with the batch, and otherwise loss_reduction="mean".'
+)
+
 _DIVIDED = (
     "The loop divides a summed loss by a number that does not follow its examples, by which the sites count. If that "
     "is the number of its terms, pass it to replica.average_gradients(tokens=n). If it is fixed, pass "
@@ -135,7 +139,9 @@ class LoopReader:
 
 def describe_doubt(finding: str, *, is_sum: bool) -> str:
     """Return the remark on a loss that counts as a sum or as a mean, although that `finding` leaves a doubt."""
-    return (
-        f"{finding}. It counts as a {'sum' if is_sum else 'mean'}, but that is not certain. Pass "
-        'loss_reduction="sum" to spread if the gradient grows with the batch, and otherwise loss_reduction="mean".'
-    )
+    return f"{finding}. It counts as a {'sum' if is_sum else 'mean'}, but that is not certain. {_DECLARE}"
+
+
+def is_doubt(remark: str) -> bool:
+    """Return whether `remark` has come from `describe_doubt`."""
+    return remark.endswith(_DECLARE)

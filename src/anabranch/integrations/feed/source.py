@@ -137,19 +137,19 @@ class ExampleSource:
             return DataLoader(self.dataset, batch_size=None, sampler=indices, **options)
         return DataLoader(self.dataset, batch_sampler=indices, **options)
 
-    def summarize(self, indices: list[Any], summarize: Callable[[Any], int]) -> int:
-        """Return what `summarize` makes of the examples with these `indices`, under a fixed random augmentation."""
+    def summarize(self, indices: list[Any], summarize: Callable[[Any], int], seed: int = 0) -> int:
+        """Return what `summarize` makes of the examples with these `indices`, under the augmentation of `seed`."""
         order = {"sampler": indices[:1], "batch_size": None} if self.is_collated else {"batch_sampler": [indices]}
-        [result] = self._load_aside(summarize, **order)
+        [result] = self._load_aside(summarize, seed, **order)
         return int(result)
 
-    def _load_aside(self, collate: Callable[[Any], Any], **order: Any) -> list[Any]:
+    def _load_aside(self, collate: Callable[[Any], Any], seed: int = 0, **order: Any) -> list[Any]:
         # If the loader has workers, its dataset may open files that this process must not share with them.
         options = self.options | {"num_workers": min(1, self.options["num_workers"]), "persistent_workers": False}
-        options |= {"worker_init_fn": partial(_start_seeded_worker, options["worker_init_fn"]), "pin_memory": False}
-        options |= {"collate_fn": collate, "generator": torch.Generator()}
+        options |= {"worker_init_fn": partial(_start_seeded_worker, options["worker_init_fn"], seed)}
+        options |= {"collate_fn": collate, "generator": torch.Generator(), "pin_memory": False}
         results = iter(DataLoader(self.dataset, **options, **order))
-        with private_generators(0):
+        with private_generators(seed):
             return list(results)
 
     def close(self) -> None:
@@ -162,10 +162,10 @@ def _keep(example: Any) -> Any:
     return example
 
 
-def _start_seeded_worker(start: Callable[[int], None] | None, number: int) -> None:
+def _start_seeded_worker(start: Callable[[int], None] | None, seed: int, number: int) -> None:
     if start:
         start(number)
-    seed_global_generators(0)
+    seed_global_generators(seed)
 
 
 def _undivide(sampler: Any) -> Any:

@@ -9,6 +9,7 @@ microbatches, unless their densities are equal. A sum needs no density: its weig
 """
 
 import math
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -83,6 +84,7 @@ class PartWeights:
         has_sum: Whether a loss has been seen to be a sum.
         has_unread: Whether one has shown no denominator.
         weights: The final weight of each of this process's microbatches in the present part.
+        on_microbatch: Function that gets each of those before its forward pass.
     """
 
     def __init__(self, module: nn.Module, processes: SiteProcesses, undo: ExitStack) -> None:
@@ -94,6 +96,7 @@ class PartWeights:
         self.is_uneven = False
         self.has_sum = False
         self.has_unread = False
+        self.on_microbatch: Callable[[Microbatch], None] = lambda _: None
         self.begin_part(StepPart((), 0))
 
     def begin_part(self, part: StepPart) -> None:
@@ -109,6 +112,7 @@ class PartWeights:
         """Give the following gradients the weight of `microbatch`, times the `scale` that the framework needs."""
         self._unread = microbatch if self._part.is_cut and self._part.terms is None else None
         self._scale = scale
+        self.on_microbatch(microbatch)
         self.weights.append(microbatch.weight)
         self.multiply(1.0)
 

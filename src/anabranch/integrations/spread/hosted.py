@@ -20,6 +20,7 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.multisite.shared_settings import list_strategy_values
 from anabranch.strategies.registry.catalogue import CATALOGUE
+from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, to_option_arguments
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.hosted_site import HostedSite, process
@@ -104,7 +105,9 @@ def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -
         end_for_added_batches()
     if isinstance(passed.get("out"), str | os.PathLike):
         process.outputs.append(str(Path(passed["out"]).resolve()))
-    process.own_strategy = "" if isinstance(strategy, DefaultStr) else parse_strategy(strategy).name
+    parsed = parse_strategy(HostedSite.read().strategy or AUTO if isinstance(strategy, DefaultStr) else strategy)
+    process.own_strategy = "" if isinstance(strategy, DefaultStr) and parsed.name == AUTO else parsed.name
+    process.own_compress = str(passed.get("compress", parsed.options.get("compress", "")))
     process.is_joining = True
     try:
         yield "allreduce", {name: passed[name] for name in _CHECKED if name in passed} | {"split_batches": True}

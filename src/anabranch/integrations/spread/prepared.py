@@ -172,7 +172,7 @@ class Epochs:
             yield from self._iter_side_pass(source)
         elif self._progress.feed.is_endless:
             batches = (x for x in source.order.iter_batches(0, 0) if x is not END_OF_DATA)
-            for batch in self._progress.feed.iter_endlessly(batches, self.count_batches(source)):
+            for batch in self._progress.feed.iter_checked_pass(batches, self.count_batches(source)):
                 yield from self._batches.hand_out(batch)
         else:
             self._begin_pass(source)

@@ -22,6 +22,7 @@ from anabranch.strategies.registry.declaration import AUTO, capabilities_of
 from anabranch.strategies.sync.outer import should_offload
 from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.utils.fields import is_unset_switch
+from anabranch.utils.launch_info import is_checked
 from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import to_local
 
@@ -118,13 +119,13 @@ def flatten_parameters(
     """Return `parameters` as one flat tensor, together with the strategy to run on it.
 
     The flat tensor is a copy in host memory on a portable device. So it is on a GPU with `offload`, for a site of auto
-    and for a model in half precision. The returned strategy then has nothing left to offload.
+    and for a model in half precision, which a check always offloads. The returned strategy has nothing left to offload.
     """
     device = parameters[0].device
     # The float32 copy of a half-precision model is the largest part of the outer state, so it is offloaded too.
     is_half = any(p.itemsize < torch.float32.itemsize for p in parameters)
     offloads = bool(catalogue.name_of(strategy)) and getattr(strategy, "offload", None) is True
-    on_host = is_half and device.type == "cuda" and offloads
+    on_host = is_half and device.type == "cuda" and (offloads or is_checked())
     if setup.elastic_group and catalogue.name_of(strategy) == AUTO and device.type == "cuda":
         on_host = should_offload(cast(Any, strategy).offload, [to_local(p) for p in parameters])
         strategy = replace(cast(Any, strategy), offload=False)

@@ -1,0 +1,115 @@
+"""The words in which `check` and `host` say whether several machines would give the same result."""
+
+from dataclasses import replace
+from typing import Literal
+
+from anabranch.utils.check_report import CheckedJob, CheckReport
+
+Result = Literal["same", "close", "different", "unknown"]
+StepKind = Literal["exact", "compressed", "local"]
+
+_FIRST_LINES = {
+    "same": "The result would be the same on several machines.",
+    "close": "The result would be close on several machines, but not the same.",
+    "different": "The result would differ on several machines.",
+    "unknown": "Not checked.",
+}
+_HIDDEN = "The result would probably be close, but random noise could hide a difference."
+_UNRULED = "The result would differ on several machines, unless `host` checks the job."
+
+
+def find_step_kind(job: CheckedJob) -> StepKind:
+    """Return the most exact kind of step that `job` could take on any link."""
+    takes_exact = job.strategy == "allreduce" or (
+        job.strategy in ("", "auto") and (job.may_be_exact or job.must_be_exact)
+    )
+    if job.alternates or not takes_exact:
+        return "local"
+    return "exact" if job.compress in ("", "none") else "compressed"
+
+
+def without_measurements(report: CheckReport) -> CheckReport:
+    """Return `report` for the program as it is written, which lacks any rule that the check has found for it."""
+    if report.unruled_difference is None or report.verdict == "different":
+        return replace(report, unruled_difference=None)
+    cause = "Its parts add up in another way than the loss shows."
+    return replace(report, verdict="different", difference=report.unruled_difference, cause=cause)
+
+
+def find_result(report: CheckReport, steps: StepKind) -> Result:
+    """Return how the result of a job with that kind of `steps` would compare with one machine's."""
+    if report.verdict in ("different", "unchecked"):
+        return "different" if report.verdict == "different" else "unknown"
+    is_inexact = steps != "exact" or report.verdict == "hidden" or report.has_batch_norm or bool(report.warnings)
+    return "close" if is_inexact or _list_random_causes(report) else "same"
+
+
+def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
+    """Return the paragraphs on the result of a job with that kind of `steps`, beginning with the verdict."""
+    first_line = _FIRST_LINES[find_result(report, steps)]
+    if report.difference is None or report.noise is None or report.limit is None:
+        return [first_line, f"{report.cause} {report.remedy}".strip()]
+    difference = _format_fraction(report.difference)
+    if report.verdict == "different":
+        first_line = _UNRULED if report.unruled_difference else first_line
+        size = f"The gradient of a batch differs by {difference} from that of its parts."
+        if report.length is not None:
+            size = f"The parts of a batch give a gradient {report.length:.2f} times as long as that of the whole."
+        place = f"That showed only {report.place}." if report.place else ""
+        lines = [" ".join(filter(None, [size, place, report.cause])), report.remedy, *report.warnings]
+        return [first_line, *filter(None, lines)]
+    if report.verdict == "hidden":
+        first_line = _HIDDEN
+        size = (
+            "The recipe's random numbers could not be lined up between a batch and its parts. Repeating a batch "
+            f"changes its gradient by {_format_fraction(report.noise)}, and dividing it by {difference}. Only more "
+            f"than {_format_fraction(report.limit)}, or a clearly unequal length, would have shown."
+        )
+    else:
+        batches = "one batch" if report.batches == 1 else f"{report.batches} batches"
+        size = f"The parts of {batches} gave the gradient of the whole to within {difference}."
+    if not report.is_complete:
+        size += " The program ended or saved before the check had seen the rest of its batches."
+    return [first_line, *filter(None, [size, report.remedy, *report.warnings, _describe_deviations(report, steps)])]
+
+
+def _list_random_causes(report: CheckReport) -> list[str]:
+    causes = {
+        "dropout": report.has_dropout,
+        "the noise of the training step": report.has_noise,
+        "random augmentation": report.has_augmentation,
+        "another shuffling of the loader": report.is_reshuffled,
+    }
+    return [name for name, is_present in causes.items() if is_present]
+
+
+def _describe_deviations(report: CheckReport, steps: StepKind) -> str:
+    sentences = []
+    if causes := _list_random_causes(report):
+        *others, last = causes
+        names = f"{', '.join(others)} and {last}" if others else last
+        sentences.append(f"In a job, {names} would change the result as another seed does.")
+    is_otherwise_same = report.verdict == "same" and steps == "exact" and not (report.has_batch_norm or report.warnings)
+    if causes and is_otherwise_same:
+        sentences.append("Apart from that, it would be the same.")
+    if report.has_batch_norm:
+        sentences.append("Batch norm's statistics were fixed. In a job, each site takes them from its own part.")
+    if steps == "compressed":
+        sentences.append("The job would compress its gradients, which rounds them.")
+    elif steps == "local":
+        sentences.append(f"The job would take local steps and merge them{_explain_local_steps(report.job)}.")
+    return " ".join(sentences)
+
+
+def _explain_local_steps(job: CheckedJob) -> str:
+    if job.alternates:
+        return ", because its optimizers step in turn. They cannot take exact steps"
+    if job.strategy not in ("", "auto"):
+        return f", because its strategy is {job.strategy}"
+    if not job.may_be_exact:
+        return ", because `auto` takes exact steps only with one ordinary optimizer"
+    return ", because exact steps would be slower on this link. The strategy allreduce keeps those"
+
+
+def _format_fraction(fraction: float) -> str:
+    return f"{fraction:.0%}" if fraction >= 0.1 else f"{max(fraction, 1e-4):.{1 if fraction >= 0.001 else 2}%}"
