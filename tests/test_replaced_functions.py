@@ -17,6 +17,8 @@ REPLACED = {
     "comm/torch/mesh.py: sys.excepthook": ["sys.excepthook"],
     "distributed/backend.py: sys.excepthook": ["sys.excepthook"],
     "experiments/comparison/interface.py: warnings.showwarning": ["warnings.showwarning"],
+    "integrations/checking/files.py: builtins.open": ["open"],
+    "integrations/checking/files.py: io.open": ["io.open"],
     "integrations/checking/patches.py: F.*": ["torch.nn.functional.dropout", "scaled_dot_product_attention"],
     "integrations/checking/patches.py: LRScheduler.step": ["LRScheduler.step"],
     "integrations/checking/patches.py: safetensors.torch.serialize_file": ["safetensors.torch.serialize_file"],

@@ -298,3 +298,18 @@ def test_new_site_on_a_gpu_chooses_its_precision(options, dtype, tmp_path):
     site = f"train --model mlp --max-steps 4 --device auto --join {coordinator.address} --site a --out {tmp_path}/a"
     launch(1, "emulator/emulated_anabranch.py", *site.split(), *options)
     assert f'dtype = "{dtype}"' in (tmp_path / "a" / "config.toml").read_text()
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_check_lines_up_noise_and_needs_no_more_memory_than_the_program_alone(dtype, tmp_path):
+    def run(*command):
+        options = {"env": make_environment(), "cwd": tmp_path, "timeout": scale_timeout(200)}
+        return subprocess.run(command, stdout=subprocess.PIPE, check=True, **options).stdout
+
+    python = f"{ENVIRONMENT}/bin/python"
+    loop = (python, HERE / "checked_loop.py", dtype)
+    run(*loop, "alone")
+    report = json.loads(run(python, "-m", "anabranch", "check", "--json", "--", *loop, "checked", "site"))
+    assert (report["verdict"], report["has_noise"], report["is_complete"]) == ("same", True, True)
+    alone, checked = (float((tmp_path / name).read_text()) for name in ("alone", "checked"))
+    assert checked < alone + 0.25  # in units of the weights, of which a layer has a sixteenth

@@ -131,4 +131,6 @@ for _ in range(60):
         steps += 1
     if "pickled" in options:
         Path("model.pkl").write_bytes(pickle.dumps(model.state_dict()))
+    if "deleted" in options:
+        Path("model.pkl").unlink()
 replica.finish()

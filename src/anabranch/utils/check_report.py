@@ -132,7 +132,7 @@ TOO_FEW_STEPS = CheckReport(
 
 
 class Progress(NamedTuple):
-    """What a check is `doing`.
+    """The state of a check, which is `doing` something.
 
     Attributes:
         part: The examples that the loop has got and those of its whole batch, if it has only a part of that.

@@ -9,6 +9,7 @@
     shift.py     weights that have moved from their start
     findings.py  the cause and the remedy of a difference
     feed.py      the feed that leads a user's loop or a trainer through the steps
+    files.py     the protection of the user's older files
     patches.py   the changes to torch, which end with the process
 
 `training/checking.py` takes the same course with Anabranch's own trainer.

@@ -16,7 +16,7 @@ from typing import NoReturn
 from torch import nn
 
 from anabranch.integrations.checking.comparer import Comparer, Division
-from anabranch.integrations.checking.evidence import Judgment
+from anabranch.integrations.checking.evidence import Evaluation
 from anabranch.integrations.checking.findings import describe_rule, list_warnings
 from anabranch.integrations.checking.patches import has_dropout
 from anabranch.integrations.checking.requests import Noise, Outcome, Request, Steps
@@ -203,12 +203,12 @@ class Course:
         if not self.has_verdict:
             return TOO_FEW_STEPS
         comparer = self.comparer
-        judgment = comparer.evidence.judge()
-        verdict, comparison, limit = judgment[:3]
+        evaluation = comparer.evidence.evaluate()
+        verdict, comparison, limit = evaluation[:3]
         cause = ""
         remedy = describe_rule(Parts.DIFFERENT if self._keeps_microbatches else comparer.rule)
         if verdict == "different":
-            cause, remedy = self._explain(_isolate_length(judgment))
+            cause, remedy = self._explain(_isolate_length(evaluation))
         warnings = list_warnings(self.warnings[comparer.rule], verdict)
         return CheckReport(
             verdict,
@@ -228,9 +228,9 @@ class Course:
             has_augmentation=self.has_augmentation,
             unruled_difference=comparer.unruled_difference,
             warnings=tuple(each for each in warnings if each != f"{cause} {remedy}"),
-            place=judgment.place,
+            place=evaluation.place,
             is_complete=self._is_complete,
-            length=comparison.length if judgment.by_lengths else None,
+            length=comparison.length if evaluation.by_lengths else None,
         )
 
     def _tell(self, progress: Progress) -> None:
@@ -256,12 +256,12 @@ class Course:
         end_check(self._make_report())
 
 
-def _isolate_length(judgment: Judgment) -> Comparison:
-    """Return the comparison of `judgment`, with the part that its length has in the cause."""
-    comparison = judgment.comparison
-    if judgment.place:  # A wrong scale of the loss would also have shown in the earlier batches.
+def _isolate_length(evaluation: Evaluation) -> Comparison:
+    """Return the comparison of `evaluation`, with the part that its length has in the cause."""
+    comparison = evaluation.comparison
+    if evaluation.place:  # A wrong scale of the loss would also have shown in the earlier batches.
         return comparison._replace(length=1.0)
-    return comparison._replace(difference=abs(1 - comparison.length)) if judgment.by_lengths else comparison
+    return comparison._replace(difference=abs(1 - comparison.length)) if evaluation.by_lengths else comparison
 
 
 def end_check(report: CheckReport) -> NoReturn:

@@ -39,7 +39,7 @@ class Distances(NamedTuple):
     limit: float = math.inf
 
 
-class Judgment(NamedTuple):
+class Evaluation(NamedTuple):
     """A `verdict`, and the `comparison` and the `limit` that have decided it.
 
     `place` names a batch that differs although earlier ones did not. The verdict may have come `by_lengths` alone.
@@ -64,10 +64,10 @@ class Evidence:
 
         A gradient in which nearly everything cancels is mostly rounding, so none counts as shorter than the usual one.
         """
-        usual = statistics.median_low([each.whole for each in self.batches] or [0.0])
+        usual_norm = statistics.median_low([each.whole for each in self.batches] or [0.0])
         figures = [(each.whole, each.parts, each.difference, each.noise) for each in batches]
         whole, parts, difference, noise = (math.hypot(*column) for column in zip(*figures, strict=True))
-        norm = max(whole, usual) or parts or 1.0
+        norm = max(whole, usual_norm) or parts or 1.0
         return Comparison(None, difference / norm, 1 + (parts - whole) / norm, noise / norm)
 
     def differs(self, *batches: Distances) -> bool:
@@ -87,25 +87,27 @@ class Evidence:
         noise = self.relate(*batches).noise
         return noise > _HIDING_NOISE and self._sampler.is_noisy(noise)
 
-    def judge(self) -> Judgment:
+    def evaluate(self) -> Evaluation:
         """Return the verdict on all batches, of which there must be any."""
         aligned = [each for each in self.batches if each.is_aligned]
         noisy = [each for each in self.batches if not each.is_aligned]
         if failed := next(filter(self.differs, aligned), None):
-            return self._make_judgment("different", failed)._replace(
+            return self._make_evaluation("different", failed)._replace(
                 place=failed.place if aligned.index(failed) else ""
             )
         if not noisy:
-            return self._make_judgment("same", max(aligned, key=lambda each: self.relate(each).difference))
-        judgment = self._make_judgment("hidden" if self.is_hiding(*noisy) else "same", *noisy)
+            return self._make_evaluation("same", max(aligned, key=lambda each: self.relate(each).difference))
+        evaluation = self._make_evaluation("hidden" if self.is_hiding(*noisy) else "same", *noisy)
         if self.differs(*noisy):
-            return judgment._replace(verdict="different")
+            return evaluation._replace(verdict="different")
         if (length := find_unequal_length(noisy)) is not None:
-            return Judgment("different", judgment.comparison._replace(length=length), judgment.limit, by_lengths=True)
-        return judgment
+            return Evaluation(
+                "different", evaluation.comparison._replace(length=length), evaluation.limit, by_lengths=True
+            )
+        return evaluation
 
-    def _make_judgment(self, verdict: Verdict, *batches: Distances) -> Judgment:
-        return Judgment(verdict, self.relate(*batches), self._find_limit(*batches))
+    def _make_evaluation(self, verdict: Verdict, *batches: Distances) -> Evaluation:
+        return Evaluation(verdict, self.relate(*batches), self._find_limit(*batches))
 
 
 def find_unequal_length(batches: Sequence[Distances]) -> float | None:

@@ -21,9 +21,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from anabranch.integrations.checking.course import Course
+from anabranch.integrations.checking.files import protect_files
 from anabranch.integrations.checking.findings import explain_loop, explain_trainer
 from anabranch.integrations.checking.noise import NoiseAligner
-from anabranch.integrations.checking.patches import guard_files, replace_saving, stop_schedulers, without_dropout
+from anabranch.integrations.checking.patches import replace_saving, stop_schedulers, without_dropout
 from anabranch.integrations.checking.requests import Gradient, Outcome, Request, Steps
 from anabranch.integrations.checking.shift import WeightShift
 from anabranch.integrations.feed.cutting import Microbatch, StepPart, WholeBatch
@@ -37,7 +38,7 @@ from anabranch.objectives.comparison import Comparison
 from anabranch.optim.scaling import describe_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckedJob
-from anabranch.utils.hosted_site import process
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.measurements import Measurements
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.shares import Parts
@@ -120,7 +121,7 @@ class CheckedFeed(SplitFeed):
             self._request = next(self._requests)
             stop_schedulers()
             replace_saving(self._end_if_known)
-            guard_files(process.began, self._end_before_loss)
+            protect_files(process.began, Path(HostedSite.read().receipts), self._end_before_loss)
         return loader
 
     def _end_if_known(self) -> None:
@@ -129,7 +130,7 @@ class CheckedFeed(SplitFeed):
 
     def _end_before_loss(self, path: Path) -> None:
         self._end_if_known()
-        cause = f"The program was about to overwrite or delete {path}, before any batch had been compared."
+        cause = f"The program was about to delete or replace {path}, before any batch had been compared."
         self.course.give_up(cause, "Move that away, or let the program write elsewhere.")
 
     def end_with_loop(self, error: BaseException | None) -> None:

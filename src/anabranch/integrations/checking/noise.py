@@ -1,7 +1,7 @@
 """Random draws that give each example the same numbers in a whole microbatch and in a part of it.
 
     the whole, examples 0 to 3    draws [a, b, c, d]    which are recorded under the state of the generators
-    a part, examples 2 and 3      draws [x, y]          which become [c, d], and the generators go on as in the whole
+    a part, examples 2 and 3      draws [x, y]          which become [c, d], and the generators continue as in the whole
 
 That state is the key, and not the number of the call, because gradient checkpointing restores it and draws again.
 Shapes only suggest which axis has the examples. So a match proves that the noise lines up, and a difference does not

@@ -1,12 +1,9 @@
 """The changes to torch in a checked process. That process never trains on, so only `without_dropout` is undone."""
 
 import io
-import os
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any
 
 import safetensors.torch
@@ -83,45 +80,3 @@ def replace_saving(on_save: Callable[[], None]) -> None:
 
     torch.save = save_in_memory
     safetensors.torch.serialize_file = lambda *_, **__: on_save()  # type: ignore[attr-defined]
-
-
-def guard_files(began: float, on_danger: Callable[[Path], None]) -> None:
-    """Call `on_danger` before this process overwrites or deletes a file that is older than the time `began`.
-
-    That covers the working folder, without its hidden folders and the Python environment, where libraries keep caches.
-    """
-    folder = Path.cwd()
-    owner = os.getpid()
-
-    def watch(event: str, arguments: tuple[Any, ...]) -> None:
-        name = _find_target(event, arguments)
-        if not isinstance(name, str | bytes | os.PathLike) or os.getpid() != owner:
-            return
-        path = Path(os.path.normpath(Path(os.fsdecode(name)).absolute()))
-        if _is_users(path, folder) and _has_older_content(path, began):
-            on_danger(path.relative_to(folder))
-
-    sys.addaudithook(watch)
-
-
-def _find_target(event: str, arguments: tuple[Any, ...]) -> object:
-    """Return the path whose content an audited `event` would destroy, unless that is relative to a descriptor."""
-    if event == "open":
-        return arguments[0] if arguments[2] & os.O_TRUNC else None
-    if event in ("os.remove", "shutil.rmtree"):
-        return arguments[0] if arguments[1] in (None, -1) else None
-    return arguments[1] if event == "os.rename" and arguments[3] == -1 else None
-
-
-def _is_users(path: Path, folder: Path) -> bool:
-    is_installed = path.is_relative_to(sys.prefix) and not folder.is_relative_to(sys.prefix)
-    if is_installed or not path.is_relative_to(folder):
-        return False
-    return not any(name.startswith(".") or name == "__pycache__" for name in path.relative_to(folder).parts[:-1])
-
-
-def _has_older_content(path: Path, began: float) -> bool:
-    with suppress(OSError):
-        files = filter(Path.is_file, path.rglob("*") if path.is_dir() else [path])
-        return any(status.st_size and status.st_mtime < began for status in map(Path.stat, files))
-    return False
