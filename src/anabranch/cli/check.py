@@ -64,7 +64,7 @@ def main(arguments: Sequence[str]) -> int:
     if rows and len(links) == 1 and steps != "local":
         steps = rows[0]["steps"]
     if options.json:
-        figures = {name: value for name, value in asdict(report).items() if name != "measurements"}
+        figures = {name: value for name, value in asdict(report).items() if name not in ("measurements", "fingerprint")}
         print(json.dumps({"result": find_result(report, steps)} | figures | {"predictions": rows}, indent=2))
     else:
         print_lines(_format_answer(report, rows, steps))

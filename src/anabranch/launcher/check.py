@@ -1,15 +1,19 @@
 """The run of a command for `anabranch check`, and for a new job of `host`."""
 
+import os
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from anabranch import __version__
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckReport, Progress
+from anabranch.utils.fingerprint import Fingerprint
 from anabranch.utils.hosted_site import HostedSite
 
 _NO_INPUT = "EOF when reading a line"
@@ -25,14 +29,18 @@ _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
 class CheckFailed(Exception):
     """The news that a checked command has ended first, and has been reported. `code` is the launcher's exit code.
 
-    The failure `may_be_own` if the check itself could have caused it, so that a job would perhaps run.
+    The failure `may_be_own` if the check itself could have caused it, so that a job would perhaps run. The command
+    `has_trained` if it has reached its first batch.
     """
 
-    def __init__(self, code: int, *, is_stopped: bool = False, may_be_own: bool = False) -> None:
+    def __init__(
+        self, code: int, *, is_stopped: bool = False, may_be_own: bool = False, has_trained: bool = False
+    ) -> None:
         super().__init__(code)
         self.code = code
         self.is_stopped = is_stopped
         self.may_be_own = may_be_own
+        self.has_trained = has_trained
 
 
 def run_check(
@@ -41,32 +49,34 @@ def run_check(
     times_steps: bool,
     allows_other_steps: bool,
     environment: Mapping[str, str] | None = None,
-    strategy: str | None = None,
-    aligns_noise: bool = True,
+    folder: Path | None = None,
+    settings: Mapping[str, Any] | None = None,
 ) -> CheckReport:
     """Run the command `words` for a few steps, and return what it has found. Its output is shown only if it fails.
 
-    `strategy` is the launcher's for the job. A command that fails while the check `aligns_noise` runs again without.
+    It runs in `folder`, and `settings` are further fields of its `HostedSite`. A command that fails while the check
+    lines up its random numbers runs again without that.
     """
     signals = Signals()
     with ExitStack() as undo:
-        folder = undo.enter_context(tempfile.TemporaryDirectory(prefix="anabranch-check-", ignore_cleanup_errors=True))
+        temporary = undo.enter_context(
+            tempfile.TemporaryDirectory(prefix="anabranch-check-", ignore_cleanup_errors=True)
+        )
         hosted = HostedSite(
             __version__,
             "",
-            folder,
+            temporary,
             "",
             "check",
             is_first=True,
-            strategy=strategy,
-            aligns_noise=aligns_noise,
             allows_other_steps=allows_other_steps,
             check="result and speed" if times_steps else "result",
         )
-        log = Path(folder, "output.log")
+        hosted = replace(hosted, **(settings or {}))
+        log = Path(temporary, "output.log")
         output = undo.enter_context(log.open("wb"))
         undo.enter_context(signals.forwarding())
-        command = undo.enter_context(closing(Command(words, hosted, {**_QUIET, **(environment or {})}, output)))
+        command = undo.enter_context(closing(Command(words, hosted, {**_QUIET, **(environment or {})}, output, folder)))
         hosted = command.hosted
         signals.add(command)
         with closing(ProgressLine()) as line:
@@ -87,11 +97,11 @@ def run_check(
                 times_steps=times_steps,
                 allows_other_steps=allows_other_steps,
                 environment=environment,
-                strategy=strategy,
-                aligns_noise=False,
+                folder=folder,
+                settings={**(settings or {}), "aligns_noise": False},
             )
         if report and not (code and progress.part):
-            return report
+            return _add_variables(report, hosted.list_read_variables())
         is_refused = hosted.has_receipt("refused")
         if code == 0 and hosted.has_receipt("joined") and not is_refused:
             return TOO_FEW_STEPS
@@ -106,7 +116,18 @@ def run_check(
         for remedy in remedies:
             say(remedy)
         is_altered = progress.is_altered and not (progress.part or is_refused)
-        raise CheckFailed(command.find_exit_code(code or 0), may_be_own=is_altered or _NO_INPUT in last_line)
+        raise CheckFailed(
+            command.find_exit_code(code or 0),
+            may_be_own=is_altered or _NO_INPUT in last_line,
+            has_trained=bool(progress.doing),
+        )
+
+
+def _add_variables(report: CheckReport, names: Sequence[str]) -> CheckReport:
+    """Return `report` with those of the `names` in its fingerprint that the program has not itself set."""
+    if (fingerprint := Fingerprint.parse(report.fingerprint)) is None:
+        return report
+    return replace(report, fingerprint=replace(fingerprint, variables=[x for x in names if x in os.environ]).text)
 
 
 def _describe_part(examples: int, batch: int) -> str:

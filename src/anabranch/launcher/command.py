@@ -163,6 +163,8 @@ class Command:
         self._undo = ExitStack()
         self._undo.callback(delete_tree, Path(self.hosted.receipts), ignore_errors=True)
         paths = os.pathsep.join(filter(None, [str(_BOOT), os.environ.get("PYTHONPATH")]))
+        if hosted.hash_seed:
+            environment = {**environment, "PYTHONHASHSEED": hosted.hash_seed}
         if log:  # For a file, Python would take the locale's encoding, which lacks what a console can show.
             environment = {**environment, "PYTHONIOENCODING": "utf-8:backslashreplace"}
         try:

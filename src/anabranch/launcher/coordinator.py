@@ -99,6 +99,11 @@ class HostCoordinator:
             append_to_log(self._folder.path / "coordinator.log", line)
         return status, lines
 
+    def take_mismatches(self) -> list[tuple[str, list[str]]]:
+        """Return and forget the name and the words of each site that has reported another program than the host's."""
+        reports = self._server.mismatches if self._server else {}
+        return [(name, reports.pop(name)) for name in list(reports)]
+
     def issue_token(self, name: str, address: str, path: Path) -> Token | None:
         """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked.
 

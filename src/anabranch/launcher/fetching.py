@@ -16,7 +16,7 @@ from anabranch.launcher.lines import say
 from anabranch.launcher.sending import format_files
 from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, parse_relay_address
 from anabranch.utils.files import write_bytes
-from anabranch.utils.formatting import format_bytes, shell_quote
+from anabranch.utils.formatting import escape_unprintable, format_bytes, shell_quote
 from anabranch.utils.platforms import IS_WINDOWS
 
 _PATH_OPTIONS = ("data", "test-data")
@@ -43,7 +43,7 @@ def read_offer(token: Token) -> tuple[Relay, Offer]:
 
 def is_only_data(offer: Offer) -> bool:
     """Return whether `offer` needs no question, because it has only data for `anabranch train`."""
-    if offer.data_arguments is None:
+    if offer.data_arguments is None or offer.variables:
         return False
     options = [word.partition("=") for word in offer.data_arguments]
     if not all(equals and flag.startswith("--") and flag[2:] in DATA_OPTIONS for flag, equals, _ in options):
@@ -91,7 +91,7 @@ def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
     if earlier == offer.digest.encode():
         return
     say(
-        f"The host's {'command or files have changed. Its ' if earlier else ''}command is:",
+        f"The host's {'command, files or variables have changed. Its ' if earlier else ''}command is:",
         format_command(offer.command),
     )
     if offer.files:
@@ -99,6 +99,10 @@ def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
             f"It runs in {site.files}, with {format_bytes(sum(each.size for each in offer.files))} of the host's files:"
         )
         print(*format_files(offer.files), sep="\n", file=sys.stderr)
+    if offer.variables:
+        say("It gets these environment variables:")
+        lines = (escape_unprintable(f"{name}={shell_quote(value)}") for name, value in offer.variables.items())
+        print(*(f"  {line}" for line in lines), sep="\n", file=sys.stderr)
     say("It can do whatever you can here, such as read or delete your files. Run it only if you trust the host.")
     if not is_agreed:
         if not (sys.stdin and sys.stdin.isatty()):

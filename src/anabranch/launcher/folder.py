@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -28,8 +29,8 @@ from anabranch.utils.platforms import delete_file, rename, try_lock
 
 ROOT = Path(".anabranch")
 
-_JOB_FORMAT = 2  # Format 1 had no measurements.
-_OFFER_FORMAT = 1
+_JOB_FORMAT = 3  # Format 1 had no measurements, and 2 no seeds and no variables.
+_OFFER_FORMAT = 2  # Format 1 had no seeds, no variables and no fingerprint.
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -50,6 +51,9 @@ class JobRecord:
         run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
         sends_nothing: Whether further sites get only the command.
         measurements: The text of what the job's check has measured, if it had one.
+        seed: The seed of the global generators at all its sites, if it began with split batches in 0.8 or later.
+        hash_seed: Their PYTHONHASHSEED in that case.
+        variables: The names of the environment variables that further sites get.
     """
 
     command: list[str] = field(default_factory=list)
@@ -63,6 +67,14 @@ class JobRecord:
     run_name: str | None = None
     sends_nothing: bool = False
     measurements: str | None = None
+    seed: int | None = None
+    hash_seed: str | None = None
+    variables: list[str] = field(default_factory=list)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The fields of `HostedSite` with which a check runs the command as the job's first site would."""
+        return {"strategy": self.strategy, "seed": self.seed, "hash_seed": self.hash_seed}
 
 
 @dataclass(frozen=True)
@@ -92,6 +104,18 @@ class SiteFolder:
         return HostedSite(
             __version__, str(self.token_file.resolve()), str(self.path.resolve()), "", run_name, **options
         )
+
+    def read_seeds(self) -> dict[str, Any] | None:
+        """Return the `seed` and the `hash_seed` that the site has stored for its job, if it has ever been told."""
+        with suppress(OSError, ValueError):
+            match json.loads((self.path / "seeds").read_bytes()):
+                case {"format": 1, "seed": int() | None as seed, "hash_seed": str() | None as hash_seed}:
+                    return {"seed": seed, "hash_seed": hash_seed}
+        return None
+
+    def write_seeds(self, seed: int | None, hash_seed: str | None) -> None:
+        """Store the seeds of the site's job, which are None if it has none."""
+        write_json(self.path / "seeds", {"format": 1, "seed": seed, "hash_seed": hash_seed})
 
     def forget_job(self) -> None:
         """Delete the notes with which the site would resume. The tool's checkpoints stay."""
@@ -135,9 +159,7 @@ class JobFolder:
     def read_shared(self) -> SharedFiles | None:
         """Return what its coordinator offers to further sites, if anything."""
         with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
-            content = json.loads((self.path / "offer.json").read_bytes())
-            if content["format"] == _OFFER_FORMAT:
-                return SharedFiles(Offer.parse(content["offer"]), Path.cwd().resolve(), content["stamps"])
+            return _parse_shared((self.path / "offer.json").read_bytes(), Path.cwd().resolve())
         return None
 
     def write_shared(self, shared: SharedFiles) -> None:
@@ -170,6 +192,14 @@ class JobFolder:
         """Replace the job's record."""
         _make_private_folder(self.path)
         write_json(self.path / "job.json", {"format": _JOB_FORMAT, **asdict(record)})
+
+
+@lru_cache(maxsize=1)  # Each site keeps asking whether the offer has changed.
+def _parse_shared(text: bytes, folder: Path) -> SharedFiles | None:
+    content = json.loads(text)
+    if content["format"] not in range(1, _OFFER_FORMAT + 1):
+        return None
+    return SharedFiles(Offer.parse(content["offer"]), folder, content["stamps"])
 
 
 def save_token(token: Token, path: Path) -> None:

@@ -3,9 +3,9 @@
 import difflib
 import itertools
 import os
+import secrets
 import signal
 import socket
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -28,9 +28,11 @@ from anabranch.launcher.coordinator import (
 from anabranch.launcher.folder import JobFolder, JobRecord, save_token
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
-from anabranch.launcher.sending import check_sent, choose_files, format_files
+from anabranch.launcher.matching import describe_mismatch
+from anabranch.launcher.offering import check_variables, offer_job
+from anabranch.launcher.sending import check_sent
 from anabranch.launcher.verdict import describe_result, find_step_kind
-from anabranch.sites import Token, check_address, choose_address, normalize_relay_address
+from anabranch.sites import Token, check_address, choose_address, is_hash_seed, normalize_relay_address
 from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
@@ -40,6 +42,7 @@ from anabranch.utils.output import print_line
 
 _MAX_SITES = 256
 _DISTINCT_FLAGS = ("--try-sites", "--invite", "--send", "--send-nothing", "--no-check", "--allow-other-steps")
+_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "sends_nothing", "seed")
 _LEAVING_SECONDS = 10.0  # without traffic, after which the sites of a finished job need no coordinator
 
 
@@ -62,6 +65,8 @@ class HostOptions(SiteOptions):
     """A file or folder to send to the other sites, beside those that the command names. It may be repeated."""
     send_nothing: bool = False
     """Send the other sites only the command, as for private data. The job remembers it."""
+    env: tuple[str, ...] | None = plain_option("NAME")
+    """An environment variable whose value the other sites get too. It may be repeated. The job remembers it."""
     token_file: str | None = plain_option("FILE")
     """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
     strategy: str | None = plain_option("NAME")
@@ -71,7 +76,7 @@ class HostOptions(SiteOptions):
     check: bool | None = None
     """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
     resume: bool = False
-    """Resume the unfinished job of this folder, although the command has changed."""
+    """Resume the unfinished job of this folder, although its command or its files have changed."""
 
 
 def host_job(options: HostOptions, command: Sequence[str]) -> int:
@@ -85,7 +90,7 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
     with ExitStack() as undo:
         lock = undo.enter_context(ExitStack())
         lock.enter_context(folder.get_site().locked())
-        record = _add_options(record, options)
+        record = _add_seeds(_add_options(record, options))
         token = _reach_coordinator(record.token_file) if record.token_file else None
         is_due = record.state == "new" and record.split_batches and options.check is not False
         code, report = _check_new_job(options, record) if is_due else (0, None)
@@ -94,7 +99,17 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         if report:
             record = replace(record, measurements=report.measurements)
         if not (record.token_file or options.try_sites):
-            _offer_files(folder, record, options, report.outputs if report else ())
+            try:
+                offer_job(
+                    folder,
+                    record,
+                    report,
+                    options.send or (),
+                    may_change=options.resume,
+                    allows_other_steps=options.allow_other_steps,
+                )
+            except CheckFailed as failure:
+                return failure.code
         return _Host(options, folder, record, undo).run(lock, token)
 
 
@@ -105,7 +120,7 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckR
     say("Checking that several machines would give this job's result. --no-check skips that.")
     try:
         report = run_check(
-            record.command, times_steps=False, allows_other_steps=options.allow_other_steps, strategy=record.strategy
+            record.command, times_steps=False, allows_other_steps=options.allow_other_steps, settings=record.settings
         )
     except CheckFailed as failure:
         if failure.may_be_own:
@@ -127,17 +142,18 @@ def _reach_coordinator(token_file: str) -> Token:
     return token
 
 
-def _offer_files(folder: JobFolder, record: JobRecord, options: HostOptions, outputs: Sequence[str]) -> None:
-    """Let the coordinator of the job in `folder` offer its command and its files, and list those."""
-    earlier = folder.read_shared() if record.state == "begun" else None
-    shared = choose_files(record.command, options.send or (), earlier, outputs, sends_nothing=record.sends_nothing)
-    folder.write_shared(shared)
-    if not shared.offer.files:
-        say("Further sites get the command, but no files.")
-        return
-    more = "" if shared.offer.data_arguments else " --send PATH adds any that a script or a configuration needs."
-    say(f"Further sites get the command and these files.{more}")
-    print(*format_files(shared.offer.files), sep="\n", file=sys.stderr)
+def _add_seeds(record: JobRecord) -> JobRecord:
+    """Return `record` with the seeds that a new job gets if it splits its batches, and that it then keeps."""
+    own = os.environ.get("PYTHONHASHSEED")
+    own = own if is_hash_seed(own) else None
+    if record.state != "new":
+        if record.hash_seed and own not in (None, record.hash_seed):
+            say(f"The job keeps PYTHONHASHSEED={record.hash_seed}, with which it has begun, in place of {own}.")
+        return record
+    if not record.split_batches or record.token_file:  # Only the host's own coordinator can tell the other sites.
+        return replace(record, seed=None, hash_seed=None)
+    seed = secrets.randbits(32) if record.seed is None else record.seed
+    return replace(record, seed=seed, hash_seed=own or str(seed))
 
 
 def _check_options(options: HostOptions) -> None:
@@ -146,8 +162,8 @@ def _check_options(options: HostOptions) -> None:
             raise UsageError(f"--{name.replace('_', '-')} must be from {least} to {_MAX_SITES}, but is {value}.")
     conflicts = {
         "new": ("resume",),
-        "token_file": ("address", "listen", "invite", "try_sites", "send"),
-        "try_sites": ("invite", "send"),
+        "token_file": ("address", "listen", "invite", "try_sites", "send", "env"),
+        "try_sites": ("invite", "send", "env"),
         "send_nothing": ("send",),
     }
     for name, others in conflicts.items():
@@ -156,6 +172,7 @@ def _check_options(options: HostOptions) -> None:
                 flags = [f"--{each.replace('_', '-')}" for each in (name, other)]
                 raise UsageError(f"{flags[0]} cannot be combined with {flags[1]}. Remove one of them.")
     check_sent(options.send or ())
+    check_variables(options.env or ())
     if options.try_sites and (options.start_sites or 0) > options.try_sites:
         raise UsageError(f"--start-sites waits for more than the {options.try_sites} sites of --try-sites. Lower it.")
 
@@ -175,7 +192,7 @@ def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, Jo
             raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
         return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
     if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
-        earlier = {name: getattr(record, name) for name in ("address", "listen", "invited_address", "sends_nothing")}
+        earlier = {name: getattr(record, name) for name in _KEPT_BY_NEW_JOB}
         return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **earlier)
     if record.command != command and not options.resume:
         raise UsageError(
@@ -222,6 +239,7 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         record = replace(record, token_file=None)
     if options.send or options.send_nothing:
         record = replace(record, sends_nothing=options.send_nothing)
+    record = replace(record, variables=sorted({*record.variables, *(options.env or ())}))
     splits = record.split_batches if options.split_batches is None else options.split_batches
     return replace(record, strategy=options.strategy or record.strategy, split_batches=splits)
 
@@ -340,6 +358,8 @@ class _Host:
             output_name="" if is_first else name,
             allows_other_steps=options.allow_other_steps,
             measurements=self._record.measurements if is_first else None,
+            seed=self._record.seed,
+            hash_seed=self._record.hash_seed,
         )
         environment = dict[str, str]()
         if self._coordinator:
@@ -358,6 +378,8 @@ class _Host:
         status, lines = self._coordinator.follow() if self._coordinator else (None, [])
         if self._coordinator and status is None:
             self._coordinator.take_over(self._record)
+        for name, words in self._coordinator.take_mismatches() if self._coordinator else ():
+            say(describe_mismatch(name, words))
         has_begun = status["round"] > 0 if status else command.hosted.has_receipt("joined")
         if has_begun and self._record.state == "new":
             self._save(state="begun")

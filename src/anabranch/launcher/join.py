@@ -5,17 +5,21 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
+from anabranch.launcher.check import CheckFailed
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
 from anabranch.launcher.fetching import fetch_command, fetch_data, is_only_data, read_offer
 from anabranch.launcher.folder import SiteFolder, save_token
+from anabranch.launcher.following import OfferWatch, wait_for_seeds
 from anabranch.launcher.lines import say
+from anabranch.launcher.matching import match_program
 from anabranch.sites import (
     DialError,
     NoAddressAnswers,
+    Offer,
     Relay,
     Token,
     choose_address,
@@ -54,6 +58,7 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
     """Run `command` as the site of a token or of its file, and return the launcher's exit code."""
     check_command(command, "anabranch join TOKEN")
     token = read_addressed_token(token_argument, options.join)
+    is_hosted = read_hosted_token(token_argument) is not None
     site = SiteFolder.of_token(token)
     try:
         token = token.with_address(str(choose_address(token)))
@@ -63,6 +68,9 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
         token = token.with_address(str(read_addressed_token(str(site.token_file)).address))  # It may return there.
     check_coordinator(token)
     with site.locked():
+        if is_hosted and site.read_seeds() is None:
+            save_token(token, site.token_file)
+            site.write_seeds(*wait_for_seeds(token))
         return _run_site(site, token, options, command)
 
 
@@ -85,24 +93,55 @@ def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[s
                 "Those options are for a job of `anabranch train` that needs only data, but this job runs a command. "
                 "Remove them, or type a command of your own after two dashes."
             )
-        command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
-        return _run_site(site, token, options, command, folder)
+        while (code := _run_offer(relay, site, offer, options)) is None:
+            say("The host has changed the job's files, command or variables, so this site has stopped training.")
+            relay, offer = read_offer(token)
+            options = replace(options, new=False)
+        return code
+
+
+def _run_offer(relay: Relay, site: SiteFolder, offer: Offer, options: JoinOptions) -> int | None:
+    """Run the command of `offer` as a site. Return the launcher's exit code, or None if the offer has changed."""
+    command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
+    site.write_seeds(offer.seed, offer.hash_seed)
+    try:
+        match_program(relay, site, offer, command, folder, allows_other_steps=options.allow_other_steps)
+    except CheckFailed as failure:
+        if not failure.is_stopped:
+            _advise_files(site, folder)
+        return failure.code
+    with closing(OfferWatch(relay, offer)) as watch:
+        code = _run_site(site, relay.token, options, command, folder, watch)
+        return None if watch.has_stopped_site else code
 
 
 def _run_site(
-    site: SiteFolder, token: Token, options: JoinOptions, command: Sequence[str], fetched: Path | None = None
+    site: SiteFolder,
+    token: Token,
+    options: JoinOptions,
+    command: Sequence[str],
+    fetched: Path | None = None,
+    watch: OfferWatch | None = None,
 ) -> int:
-    """Run `command` as the `site` of `token`, in the folder of its files if it has been `fetched`."""
+    """Run `command` as the `site` of `token`, in the folder of its files if it has been `fetched`.
+
+    It gets the variables of the offer that has a `watch`, and stops if that changes.
+    """
     signals = Signals()
     with signals.forwarding():
         save_token(token, site.token_file)
         if options.new:
             site.forget_job()
-        hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps)
-        with closing(Command(command, hosted, {}, folder=fetched)) as running:
+        hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps, **site.read_seeds() or {})
+        with closing(Command(command, hosted, watch.offer.variables if watch else {}, folder=fetched)) as running:
             signals.add(running)
             while (code := running.poll()) is None:
+                if watch and not signals.received:
+                    watch.stop_if_outdated(running)
                 time.sleep(TICK_SECONDS)
+            if watch and watch.has_stopped_site:
+                watch.has_stopped_site = not signals.received
+                return code or 1
             code = running.find_exit_code(code)
             has_joined = running.hosted.has_receipt("joined")
     if code == 0 and not signals.received:
@@ -113,12 +152,16 @@ def _run_site(
     if has_joined:
         say("The job has not finished here. The same command brings this site back.")
     if fetched and not signals.received:
-        say(
-            "If the command has failed for a missing file or module, the host can add that with --send PATH."
-            if fetched == site.files
-            else "The host sends no files, so the command needs your own copies of its script and data in this folder."
-        )
+        _advise_files(site, fetched)
     return code
+
+
+def _advise_files(site: SiteFolder, fetched: Path) -> None:
+    say(
+        "If the command has failed for a missing file or module, the host can add that with --send PATH."
+        if fetched == site.files
+        else "The host sends no files, so the command needs your own copies of its script and data in this folder."
+    )
 
 
 def is_token(argument: str) -> bool:

@@ -169,6 +169,10 @@ class GradientSampler:
                     stack.enter_context(part.register_forward_hook(watch))
             yield
 
+    def sample_weights(self) -> Tensor:
+        """Return evenly spaced values of the module's trained weights."""
+        return torch.cat([self.sample(parameter.detach()) for parameter in self._parameters])
+
     @property
     def rounding(self) -> float:
         """A relative change of the weights that is just large enough to make each layer round differently."""

@@ -87,10 +87,25 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.base import SITE_CONNECTIONS, LinkError
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
-    from anabranch.sites.transport.relay.files import FileChanged, SharedFiles, fetch_files, fetch_offer
+    from anabranch.sites.transport.relay.files import (
+        FileChanged,
+        SharedFiles,
+        fetch_digest,
+        fetch_files,
+        fetch_offer,
+        report_mismatch,
+    )
     from anabranch.sites.transport.relay.keys import KeyFolder
     from anabranch.sites.transport.relay.local import describe_listener, listening_locally
-    from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile, find_name_problem, hash_file
+    from anabranch.sites.transport.relay.offer import (
+        MAX_FILES,
+        Offer,
+        OfferedFile,
+        find_name_problem,
+        hash_file,
+        is_hash_seed,
+        is_variable_name,
+    )
     from anabranch.sites.transport.relay.reaching import (
         NoAddressAnswers,
         choose_address,
@@ -193,6 +208,7 @@ __all__ = [
     "divide_batch",
     "divide_equally",
     "explain_differences",
+    "fetch_digest",
     "fetch_files",
     "fetch_offer",
     "fetch_status",
@@ -209,8 +225,10 @@ __all__ = [
     "has_different_data",
     "hash_file",
     "hash_text",
+    "is_hash_seed",
     "is_neutral_option",
     "is_relay_address",
+    "is_variable_name",
     "listen",
     "listening_locally",
     "locate_share",
@@ -224,6 +242,7 @@ __all__ = [
     "reach_coordinator",
     "read_gain",
     "read_token",
+    "report_mismatch",
     "resolve_token",
     "shorten",
     "strip_invitation",
@@ -269,8 +288,10 @@ export_lazily(
         "sites.transport.relay.server": "RelayServer",
         "sites.transport.relay.reaching": "NoAddressAnswers choose_address find_token_address reach_coordinator "
         "resolve_token",
-        "sites.transport.relay.offer": "MAX_FILES Offer OfferedFile find_name_problem hash_file",
-        "sites.transport.relay.files": "FileChanged SharedFiles fetch_files fetch_offer",
+        "sites.transport.relay.offer": (
+            "MAX_FILES Offer OfferedFile find_name_problem hash_file is_hash_seed is_variable_name"
+        ),
+        "sites.transport.relay.files": "FileChanged SharedFiles fetch_digest fetch_files fetch_offer report_mismatch",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "parse_relay_address using_token check_same_coordinator "
         "Token format_host normalize_relay_address read_token strip_invitation",

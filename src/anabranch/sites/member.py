@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed import PrefixStore
 
 from anabranch.comm.base import Communicator, LinkUsage
-from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
+from anabranch.comm.processes import load_backend, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
@@ -51,7 +51,7 @@ from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
-from anabranch.utils.launch_info import is_hosted
+from anabranch.utils.launch_info import JOIN_SECONDS, is_hosted, read_join_seconds
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.packages import format_upgrade_command
@@ -586,12 +586,15 @@ class Membership:
             self._ask_in_first_process(partial(self.protocol.polling.gather, kind, step, values, is_binding=is_binding))
         )
 
-    def is_unanimous(self, kind: str, step: int) -> bool:
-        """Return whether all sites of the last round call this for that `kind` before they go past `step`."""
+    def is_unanimous(self, kind: str, step: int, *, is_insistent: bool = True) -> bool:
+        """Return whether all sites of the last round call this for that `kind` before they go past `step`.
+
+        `is_insistent` is that of `Polling.gather`.
+        """
         sites = set(map(get_name, self.last.weights)) if self.last else set()
         if self.is_following or len(sites) < 2:
             return True
-        ask = partial(self.protocol.polling.gather, kind, step, {"": 0}, is_insistent=True)
+        ask = partial(self.protocol.polling.gather, kind, step, {"": 0}, is_insistent=is_insistent)
         return sites <= set(self._ask_in_first_process(ask))
 
     def end_pass(self, turn: int, step: int) -> None:

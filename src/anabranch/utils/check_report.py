@@ -82,6 +82,7 @@ class CheckReport:
         unruled_difference: The difference in a job that lacks those measurements, if that is too large.
         warnings: What a site would have said about its parts, beside the `cause`.
         place: The words that name the batch that differs, if earlier ones did not.
+        fingerprint: The text of the program's `Fingerprint`, if it has one.
         is_complete: Whether the program has run until the check had compared all the batches that it wanted to.
         length: The length of the parts' gradients over that of the whole ones, if only that has shown a difference.
     """
@@ -107,6 +108,7 @@ class CheckReport:
     place: str = ""
     is_complete: bool = True
     length: float | None = None
+    fingerprint: str | None = None
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""

@@ -21,6 +21,7 @@ NOT_JOINED = 3
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _LEFTOVERS = "leftovers"
+_VARIABLES = "variables"  # `boot/sitecustomize.py` writes it.
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,8 @@ class HostedSite:
         check: What the command is only run to find out. It then has no token, and its output goes to `receipts`.
         measurements: For the first site, the text of what the job's check has measured.
         aligns_noise: Whether a check may give the parts of a batch the random numbers of the whole.
+        seed: The job's seed for the global generators of Python, NumPy and torch, if it has one.
+        hash_seed: The job's PYTHONHASHSEED, if it has one.
     """
 
     version: str
@@ -55,9 +58,11 @@ class HostedSite:
     start_sites: int | None = None
     output_name: str = ""
     allows_other_steps: bool = False
-    check: Literal["", "result", "result and speed"] = ""
+    check: Literal["", "fingerprint", "result", "result and speed"] = ""
     measurements: str | None = None
     aligns_noise: bool = True
+    seed: int | None = None
+    hash_seed: str | None = None
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -98,6 +103,12 @@ class HostedSite:
                 with Path(self.receipts, _LEFTOVERS).open("a", encoding="ascii") as file:
                     file.write(json.dumps([str(path), path == folder.resolve()]) + "\n")
         return str(Path(self.receipts, "output", folder.resolve().name))
+
+    def list_read_variables(self) -> list[str]:
+        """Return the names of the environment variables that the user's own files have read in a check."""
+        with suppress(FileNotFoundError):
+            return sorted(set(Path(self.receipts, _VARIABLES).read_text("utf-8", "replace").split()))
+        return []
 
     def delete_leftovers(self) -> None:
         """Delete the output folders that a checked command has itself created, and those around them if empty."""

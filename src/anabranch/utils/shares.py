@@ -40,6 +40,14 @@ class Parts(Enum):
         return Parts.EVEN <= self <= Parts.SUM
 
 
+class Ending(Enum):
+    """A site's request to end the job's training with a round. The highest value of any site holds."""
+
+    NONE = 0
+    AFTER_STEP = 1
+    AT_ONCE = 2  # The site's loop has finished, so no site may apply the gradient of that round.
+
+
 def count_pieces(batch: int, workers: int, least: int = 1) -> int:
     """Return the number of pieces into which the `workers` divide a `batch`. Each has `least` examples or more."""
     return max(1, batch // max(least, math.ceil(batch / max(_MAX_PIECES, 2 * workers))))

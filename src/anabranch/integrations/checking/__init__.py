@@ -7,6 +7,7 @@
     timing.py    the steps that time the shares of equal machines
     noise.py     random draws that give each example the same numbers in a whole batch and in a part
     shift.py     weights that have moved from their start
+    sketches.py  the digests and sketches of a program's fingerprint
     findings.py  the cause and the remedy of a difference
     feed.py      the feed that leads a user's loop or a trainer through the steps
     files.py     the protection of the user's older files

@@ -1,6 +1,7 @@
 """The steps of a check, in which one loop plays all sites of a job in turn.
 
-After warming up, it compares six batches with the parts of two unequal sites: the first four of an epoch, the middle
+Its first steps give the program's fingerprint, which is all that a further site needs. Then it
+compares six batches with the parts of two unequal sites: the first four of an epoch, the middle
 one and the last. The fourth is compared at weights that have moved. It also times equal machines' shares. One round of
 that comes early, because a short loop may end before the check does.
 """
@@ -13,18 +14,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
+import torch
 from torch import nn
 
 from anabranch.integrations.checking.comparer import Comparer, Division
 from anabranch.integrations.checking.evidence import Evaluation
 from anabranch.integrations.checking.findings import describe_rule, list_warnings
 from anabranch.integrations.checking.patches import has_dropout
-from anabranch.integrations.checking.requests import Noise, Outcome, Request, Steps
+from anabranch.integrations.checking.requests import Draws, Noise, Outcome, Request, Steps
+from anabranch.integrations.checking.sketches import sketch
 from anabranch.integrations.checking.timing import MACHINES, Timer, divide_equally
 from anabranch.objectives.comparison import Comparison, GradientSampler
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, divide_batch
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, Progress
+from anabranch.utils.fingerprint import Fingerprint, measure_change
 from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.measurements import Measurements
@@ -53,6 +57,8 @@ class Course:
         is_cut: Whether any compared part was less than a whole microbatch.
         is_reshuffled: Whether a job would draw the examples in another order than the program alone.
         has_augmentation: Whether loading an example again gives another.
+        has_shrunk: Whether a lack of memory has made the loop compute its microbatches in pieces.
+        fingerprint: The program's, once the loop has described its data. The course adds the first step.
         warnings: Those that a site would have given, by the rule that it followed.
         measure: Function that returns what a job would use, given the rule that fits and whether noise leaves a doubt.
     """
@@ -73,6 +79,8 @@ class Course:
         self.is_cut = False
         self.is_reshuffled = False
         self.has_augmentation = False
+        self.has_shrunk = False
+        self.fingerprint: Fingerprint | None = None
         self.warnings = defaultdict[Parts, list[str]](list)
         self.measure: Callable[[Parts, bool], Measurements] | None = None
         self._doing = ""
@@ -109,7 +117,14 @@ class Course:
         self.is_cut |= is_part and request.is_compared
         # No job would have those weights, so a failure there says nothing about its parts.
         part = (counts[number], share.batch) if is_part and not request.distance else None
-        self._tell(Progress(self._doing, part, request.is_compared, request.noise in (Noise.ROWS, Noise.EQUAL)))
+        self._tell(
+            Progress(
+                self._doing,
+                part,
+                request.is_compared and request.is_silenced,
+                request.noise in (Noise.ROWS, Noise.EQUAL),
+            )
+        )
         for _ in range(1 + self._lag):
             outcome = yield request
         return outcome
@@ -121,19 +136,45 @@ class Course:
         return 1 < share.unit < share.batch and share.batch % share.unit == 0
 
     def _warm_up(self) -> Steps[None]:
-        """Take a step on a whole batch and one on a part. If only the second fails, the part is the cause."""
+        """Take steps on a whole batch and then on a part. If only that fails, the part is the cause."""
         share = self._share
         self._doing = "taking a first step"
-        share.wants_parts = True
-        if self._has_microbatches:
-            first = yield from self._take_step([share.unit, share.batch - share.unit], 0, Request(0))
-            self._step_batches = first.batches
-            return
-        first = yield from self._take_step([share.batch], 0, Request(0))
+        first = yield from self._take_step([share.batch], 0, Request(0, is_compared=True, is_silenced=False))
+        if self.fingerprint:
+            yield from self._complete_fingerprint(self.fingerprint)
         self._doing = "taking a step on a part of a batch"
-        second = yield from self._take_step(divide_equally(share, MACHINES[-1]), 0, Request(0))
-        self._step_batches = second.batches
-        self._lag = math.ceil(first.batches / second.batches) - 1  # Its first step has also drawn for later ones.
+        share.wants_parts = True
+        counts = (
+            [share.unit, share.batch - share.unit] if self._has_microbatches else divide_equally(share, MACHINES[-1])
+        )
+        last = yield from self._take_step(counts, 0, Request(0))
+        self._step_batches = last.batches
+        self._lag = math.ceil(first.batches / last.batches) - 1  # Its first step has also drawn for later ones.
+
+    def _complete_fingerprint(self, data: Fingerprint) -> Steps[None]:
+        """Add a step at the initial weights to the fingerprint of the `data`. A further site's check then ends."""
+        self._doing = "taking the program's fingerprint"
+        self.fingerprint = None
+        request = Request(0, is_compared=True)
+        for _ in range(_MAX_ATTEMPTS):
+            outcome = yield from self._take_step([self._share.batch], 0, request)
+            if not (outcome.has_scaler and self._processes.any(not outcome.sample.isfinite().all())):
+                break
+        gradient = sketch(outcome.sample) if outcome.sample.isfinite().all() else []
+        tolerance = self.sampler.find_limit(0.0)
+        generator = [self.sampler.device.type, tolerance, torch.__version__.partition("+")[0], self.has_shrunk]
+        self.fingerprint = replace(
+            data,
+            weights=sketch(self.sampler.sample_weights().nan_to_num()),
+            gradient=gradient,
+            loss=outcome.loss if gradient and not outcome.has_scaler else None,
+            tolerance=tolerance,
+            generator=str(generator) if Draws.ANY in outcome.draws else "",
+        )
+        if self._hosted.check == "fingerprint":
+            repeat = (yield from self._take_step([self._share.batch], 0, request)).sample.nan_to_num(0.0, 0.0, 0.0)
+            noise = measure_change(gradient, sketch(repeat)) if gradient else 0.0
+            end_check(CheckReport("unchecked", fingerprint=replace(self.fingerprint, noise=noise).text))
 
     def _time_round(self) -> Steps[None]:
         self._doing = f"timing the steps, round {self._timer.rounds + 1}"
@@ -200,8 +241,9 @@ class Course:
         return any(map(is_batch_norm, self._module.modules()))
 
     def _make_report(self) -> CheckReport:
+        fingerprint = self.fingerprint.text if self.fingerprint and self.fingerprint.tolerance else None
         if not self.has_verdict:
-            return TOO_FEW_STEPS
+            return replace(TOO_FEW_STEPS, fingerprint=fingerprint)
         comparer = self.comparer
         evaluation = comparer.evidence.evaluate()
         verdict, comparison, limit = evaluation[:3]
@@ -230,6 +272,7 @@ class Course:
             warnings=tuple(each for each in warnings if each != f"{cause} {remedy}"),
             place=evaluation.place,
             is_complete=self._is_complete,
+            fingerprint=fingerprint,
             length=comparison.length if evaluation.by_lengths else None,
         )
 

@@ -17,16 +17,17 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.integrations.checking.course import Course
 from anabranch.integrations.checking.files import protect_files
 from anabranch.integrations.checking.findings import explain_loop, explain_trainer
 from anabranch.integrations.checking.noise import NoiseAligner
-from anabranch.integrations.checking.patches import replace_saving, stop_schedulers, without_dropout
+from anabranch.integrations.checking.patches import replace_saving, stop_schedulers, watch_losses, without_dropout
 from anabranch.integrations.checking.requests import Gradient, Outcome, Request, Steps
 from anabranch.integrations.checking.shift import WeightShift
+from anabranch.integrations.checking.sketches import describe_data
 from anabranch.integrations.feed.cutting import Microbatch, StepPart, WholeBatch
 from anabranch.integrations.feed.loop_reading import UNREAD
 from anabranch.integrations.feed.part_check import RULES
@@ -42,6 +43,7 @@ from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.measurements import Measurements
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.shares import Parts
+from anabranch.utils.torch_compat import to_local
 
 T = TypeVar("T")
 
@@ -100,6 +102,8 @@ class CheckedFeed(SplitFeed):
         self._usual_batches = 0  # those of the last request
         self._is_at_edge = False  # whether the present one has met the start or the end of a pass
         self._retakes = 0
+        self._is_waiting = False  # whether the first request has yet to begin
+        self._loss: float | None = None
         self._gradients = list[Gradient]()
         self._steps = 0  # of the present request
         self._count = (0.0, 0.0)
@@ -117,8 +121,11 @@ class CheckedFeed(SplitFeed):
             reach = _REACHED_STREAM_BATCHES if order.source.is_stream else _REACHED_BATCHES
             self.course.length = min(loader.full_batches or reach, reach)
             self.course.has_augmentation = order.hash_data() != order.hash_data(seed=1)
+            self.course.fingerprint = describe_data(order)
             self._requests = self.course.run()
             self._request = next(self._requests)
+            self._is_waiting = True
+            watch_losses(self._note_loss)
             stop_schedulers()
             replace_saving(self._end_if_known)
             protect_files(process.began, Path(HostedSite.read().receipts), self._end_before_loss)
@@ -161,6 +168,9 @@ class CheckedFeed(SplitFeed):
         self._aligner.end_piece()
         if self._steps:
             self._follow_course()
+        if self._is_waiting:
+            self._is_waiting = False
+            self._restore_weights()
         self._alter()
         self._drawn[loader] += 1
         if self._drawn[loader] > _MAX_BATCHES_PER_STEP and any(p.grad is not None for p in self._trained):
@@ -186,10 +196,13 @@ class CheckedFeed(SplitFeed):
         if not self._retakes:
             self._usual_batches = batches
             self._review_losses()
-            self._advance(Outcome(self._gradients, seconds, batches, self._overlap_seconds, draws, self.has_scaler))
+            self._advance(
+                Outcome(self._gradients, seconds, batches, self._overlap_seconds, draws, self.has_scaler, self._loss)
+            )
         self._is_at_edge = False
         self._drawn.clear()
         self._gradients = []
+        self._loss = None
         self._steps = 0
         if self._request.is_compared:
             self._module.zero_grad(set_to_none=True)
@@ -267,6 +280,8 @@ class CheckedFeed(SplitFeed):
     def run_within_memory(self, loader: PartLoader, work: Callable[[], T], restart: Callable[[], T]) -> T:
         def begin_again() -> T:
             self._drawn.clear()
+            self._loss = None
+            self.course.has_shrunk = True
             return restart()
 
         def compile_if_needed() -> T:
@@ -295,6 +310,10 @@ class CheckedFeed(SplitFeed):
     def count_part(self, part: StepPart) -> None:
         self._began = self._began or self._read_clock()
         super().count_part(part)
+
+    def _note_loss(self, loss: Tensor) -> None:
+        if self._request.is_compared:
+            self._loss = (self._loss or 0.0) + float(to_local(loss.detach()).real.sum())
 
     def count_items(self, items: float, *, is_total: bool = False) -> None:
         """Do what `JobSteps.count_items` does."""

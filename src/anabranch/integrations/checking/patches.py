@@ -1,6 +1,7 @@
 """The changes to torch in a checked process. That process never trains on, so only `without_dropout` is undone."""
 
 import io
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -65,6 +66,23 @@ def stop_schedulers() -> None:
             step(self, *args, **keywords)
 
     LRScheduler.step = step_at_first  # type: ignore[method-assign]
+
+
+def watch_losses(on_loss: Callable[[Tensor], None]) -> None:
+    """Pass the loss of each backward pass to `on_loss`, unless that runs within another or has no single number."""
+    backward = torch.autograd.backward
+    running = threading.Lock()
+
+    @wraps(backward)
+    def watched(tensors: Any, *args: Any, **keywords: Any) -> None:
+        with ExitStack() as undo:
+            if running.acquire(blocking=False):
+                undo.callback(running.release)
+                if isinstance(tensors, Tensor) and tensors.numel() == 1:
+                    on_loss(tensors)
+            backward(tensors, *args, **keywords)
+
+    torch.autograd.backward = watched
 
 
 def replace_saving(on_save: Callable[[], None]) -> None:

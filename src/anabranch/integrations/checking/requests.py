@@ -70,6 +70,7 @@ class Outcome(NamedTuple):
         overlap_seconds: The time of sending that its last backward pass would hide.
         draws: What has happened to its random numbers.
         has_scaler: Whether a `GradScaler` lowers its scale after a gradient that is not finite.
+        loss: The sum of the losses of its backward passes, if it is compared and those were seen.
     """
 
     gradients: Sequence[Gradient]
@@ -78,6 +79,7 @@ class Outcome(NamedTuple):
     overlap_seconds: float = 0.0
     draws: Draws = Draws.NONE
     has_scaler: bool = False
+    loss: float | None = None
 
     @property
     def sample(self) -> Tensor:

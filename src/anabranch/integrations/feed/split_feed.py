@@ -36,10 +36,11 @@ from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_order import SplitOrder
 from anabranch.integrations.feed.weighing import Count, PartWeights
 from anabranch.optim.scaling import adopt_scalings
-from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
+from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, get_name, make_definition_error
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.utils.formatting import format_count
+from anabranch.utils.formatting import escape_unprintable, format_count
+from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
@@ -50,6 +51,10 @@ T = TypeVar("T")
 
 _LOADER_STRIDE = 100_003  # between the seeds of two loaders, to each of which a pass adds its number
 _REPORT_SECONDS = 60.0
+_OTHER_DATA_CAUSES = (
+    "The same files give other examples without a seed for a split, in another order of the files, with another "
+    "number of workers that pack the data (dataset_num_proc), or with another version of a library or another variable."
+)
 _MAX_DROPPED = 10  # steps in a row. After those, the gradients are not finite because training has diverged.
 
 
@@ -95,6 +100,7 @@ class SplitFeed(Feed):
         self._declared = declared
         self._examples = examples
         self._is_weighted = is_weighted
+        self._is_host = is_hosted() and HostedSite.read().is_first
         self.processes = processes or SiteProcesses()
         self.weights = PartWeights(module, self.processes, self._undo)
         self.measured = JobMeasurements(sites)
@@ -219,7 +225,7 @@ class SplitFeed(Feed):
                 "own. An epoch then covers only that share of each site's data."
             )
             text += " Each site counts by the size of its data." if counts_data else ""
-            text += " If that is not intended, give it the first site's data."
+            text += f" If that is not intended, give it the first site's data. {_OTHER_DATA_CAUSES}"
         self._say(text)
         return self._make_loader(order)
 
@@ -446,6 +452,19 @@ class SplitFeed(Feed):
         if self._losses:
             self._losses.end_step()
         self._report_share()
+        self._report_other_data()
+
+    def _report_other_data(self) -> None:
+        """Tell the host of a job about each site that has other examples, which may include its test examples."""
+        membership = self._sites.membership if self._sites and self._is_host and not self._is_weighted else None
+        arrivals = membership.last.arrivals if membership and membership.last else {}
+        if not (membership and (own := arrivals.get(membership.settings.site)) and own.data_size):
+            return
+        for site in (site for site, each in arrivals.items() if each.data_size and each.data_id != own.data_id):
+            self._warn(
+                f"The site {escape_unprintable(get_name(site))} has other examples than this one, or another order. If "
+                f"it trains on any that this one holds out, the scores here may be too good. {_OTHER_DATA_CAUSES}"
+            )
 
     def _report_share(self) -> None:
         """Print the site's share and the job's gain if that share has changed, but at most once in a minute."""

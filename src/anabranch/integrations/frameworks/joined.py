@@ -185,6 +185,14 @@ class JoinedTrainer:
         """Return whether any site stops now. One that has missed evaluations could not tell by itself. Collective."""
         return wants_stop | any(each.get("stop") for each in self.gather("stop", {"stop": wants_stop}).values())
 
+    def decide_stop(self, *, wants_stop: bool) -> bool:
+        """Return whether all sites stop after the present step, given whether this one `wants_stop`. Collective."""
+        return self._progress.decide_stop(wants_stop=wants_stop)
+
+    def begin_batch(self) -> None:
+        """Note that the trainer is about to get a batch."""
+        self._progress.begin_batch()
+
     def warn(self, text: str) -> None:
         """Show `text` once for the site."""
         if self._workers.process == 0:

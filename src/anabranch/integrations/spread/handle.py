@@ -401,6 +401,7 @@ class Spread:
         with self._guard(), self._undo:
             if "_progress" in vars(self):
                 self._progress.passes.run_deferred(math.inf)
+                self._progress.end_job()
             if not self._runners[0].has_ended:
                 self._end_training()
                 return
@@ -679,7 +680,10 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         if site and site.generators:
             has_resumed = bool(arguments and arguments.plan.resumes)
             device = runners[0].flat.parameters[0].device
-            site.generators.separate(device, setup.optimizers, has_restored_torch=has_resumed)
+            generators = site.generators
+            generators.separate(device, setup.optimizers, progress.workers.process_seed, has_restored_torch=has_resumed)
+            progress.separate_noise = generators.keep_apart
+            call_at_end(replica, lambda error: None if error else generators.reunite())
         if site:
             from anabranch.integrations.spread.unshared import watching_unshared
 

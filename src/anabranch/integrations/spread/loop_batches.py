@@ -138,6 +138,7 @@ class LoopBatches:
         steps = progress.steps
         with progress.feed.handing_out(batch, is_in_loop=progress.is_in_loop_thread):
             progress.follow_schedules()
+            progress.begin_batch()
             self._setup.open_step.sees_batches = progress.is_in_loop_thread
             try:
                 yield batch

@@ -16,6 +16,8 @@ from anabranch.integrations.spread.schedule import Schedule
 from anabranch.integrations.spread.setup import Setup
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import get_script_seed
+from anabranch.utils.launch_info import is_hosted
+from anabranch.utils.shares import Ending
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
 
@@ -38,6 +40,7 @@ class LoopProgress:
         after_step: Function that is called after each step but the last. In a prepared pass, it waits for the end of
             the batch, by which the loop has updated its schedule and its moving averages.
         end_training: Function that runs the last round.
+        separate_noise: Function that keeps a site's random numbers apart from the others' in a batch of some step.
         passes: The place of a loop with prepared loaders.
         seed: The job's seed, from which the orders of the data follow.
         own_steps: The steps that the loop has itself taken since `spread`.
@@ -53,6 +56,8 @@ class LoopProgress:
         self._setup = setup
         self._runners = runners
         self.end_training = end_training
+        self.separate_noise: Callable[[int], None] = lambda _: None
+        self._sees_batches = False
         self.passes = Passes()
         self.seed = get_script_seed()
         self.own_steps = 0
@@ -265,6 +270,11 @@ class LoopProgress:
         self.end_if_due()
         return True
 
+    def begin_batch(self) -> None:
+        """Note that the loop is about to get a batch."""
+        self._sees_batches = True
+        self.separate_noise(self.steps)
+
     def begin_passes(self) -> None:
         """Get ready for a pass over a prepared loader."""
         self.confirm_entry()
@@ -325,6 +335,8 @@ class LoopProgress:
         self._stepped_batches = self.drawn_batches
         self.own_steps += 1
         self.feed.end_step()
+        if not self._sees_batches:
+            self.separate_noise(self.steps)
         self.end_if_due()
         self._owes_after_step = self._is_in_pass_batch and not self._owes_after_step
         if not (self.has_ended or self._owes_after_step):
@@ -339,9 +351,58 @@ class LoopProgress:
         return (present, initial) if self.compares_rates and math.isfinite(present + initial) else (0.0, 0.0)
 
     def end_if_due(self) -> None:
-        """Run the last round if the loop has taken all its steps."""
-        if 0 < self.length <= self.steps:
+        """Run the last round if the loop has taken all its steps, or if the first site's has ended the job."""
+        sites = self._setup.elastic_group
+        if sites and sites.steps.ending is Ending.AT_ONCE and not self.has_ended:
+            if not self._is_trainer:
+                self._follow_first_site(was_empty=sites.is_exact, is_own=sites.steps.wanted_ending is Ending.AT_ONCE)
+        elif 0 < self.length <= self.steps:
             self.end_training()
+
+    def _follow_first_site(self, *, was_empty: bool, is_own: bool) -> None:
+        if was_empty:
+            self._runners[0].idle_steps -= 1
+            self._counted_steps = self.steps
+        if not is_own and self.workers.process == 0:
+            announce(f"The first site has finished its loop, so this one also ends, after {self.steps:,} steps.")
+        self.end_training()
+
+    def end_job(self) -> None:
+        """Let the other sites end with this one, if it is the first of a hosted job. Its own loop has finished.
+
+        A site that has joined late may count fewer steps. If any has begun another step, a last round tells it.
+        """
+        sites = self._setup.elastic_group
+        if self.has_ended or self._is_trainer or not (sites and self._setup.split and is_hosted()):
+            return
+        from anabranch.utils.hosted_site import HostedSite  # A loop without the launcher loads none of it.
+
+        if sites.membership.is_unanimous("end", self.steps, is_insistent=False) or not HostedSite.read().is_first:
+            return
+        self.end_open_step(may_alternate=False)
+        sites.steps.wanted_ending = Ending.AT_ONCE
+        while self.skip_step() and not sites.membership.has_left:  # Local steps continue until their next round.
+            pass
+        if not self.owes_update and self.make_step_spare():
+            with self.feed.handing_out(None, is_in_loop=True):
+                self._runners[0].end_steps(1)
+
+    def decide_stop(self, *, wants_stop: bool) -> bool:
+        """Return whether a trainer stops after the present step, in which it or another site `wants_stop`.
+
+        If all sites want to, they stop at once. Otherwise some have begun the next step, and a round tells them.
+        """
+        sites = self._setup.elastic_group
+        if not sites or sites.fixed or self.has_ended:
+            return wants_stop
+        if sites.steps.ending is not Ending.NONE:
+            return True
+        if sites.steps.wanted_ending is not Ending.NONE or not sites.membership.processes.any(wants_stop):
+            return False
+        if sites.membership.is_unanimous("end", self.steps, is_insistent=False):
+            return True
+        sites.steps.wanted_ending = Ending.AFTER_STEP
+        return False
 
     def save_on_failure(self, save: Callable[[], None]) -> None:
         """Call `save` if the loop ends before its time with a state that is worth it, and needs no other process."""

@@ -17,6 +17,8 @@ from types import ModuleType
 from typing import Any
 
 _HOSTED = "ANABRANCH_HOSTED"
+_READERS = ("getenv", "get", "__contains__", "setdefault", "expandvars")
+_SEEDED = {"torch": "manual_seed", "numpy.random": "seed"}
 _WATCHED = ("torch", "transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning")
 
 
@@ -42,6 +44,46 @@ def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
     patch_module(module)
 
 
+def _is_seeded(hosted: dict[str, Any]) -> bool:
+    """Return whether this process gets the job's seed. The workers of a pool must not all draw the same numbers."""
+    return hosted.get("seed") is not None and "--multiprocessing-fork" not in sys.argv
+
+
+def _note_variables(hosted: dict[str, Any]) -> None:
+    """List each variable that is set, and that a file of the working folder reads. No value is written anywhere."""
+    folder = os.path.join(os.getcwd(), "")
+    noted: set[str] = set()
+    copying: list[object] = []
+
+    class Environment(type(os.environ)):  # type: ignore[misc]
+        def keys(self) -> Any:
+            copying[:] = [_locate(sys._getframe(1))]  # A copy of all variables reads each in the same instruction.
+            return super().keys()
+
+        def __getitem__(self, name: str) -> str:
+            value: str = super().__getitem__(name)
+            frame: Any = sys._getframe(1)
+            while frame.f_back and frame.f_code.co_name in _READERS and not _is_users(frame, folder):
+                frame = frame.f_back
+            if name not in noted and _is_users(frame, folder) and _locate(frame) not in copying:
+                noted.add(name)
+                with suppress(OSError), open(os.path.join(hosted["receipts"], "variables"), "ab") as file:
+                    file.write(os.fsencode(f"{name}\n"))
+            return value
+
+    os.environ.__class__ = Environment
+
+
+def _is_users(frame: Any, folder: str) -> bool:
+    name = frame.f_code.co_filename
+    is_installed = "-packages" in name or name.startswith(("<", os.path.dirname(os.__file__)))
+    return not is_installed and os.path.abspath(name).startswith(folder)
+
+
+def _locate(frame: Any) -> object:
+    return frame.f_code, frame.f_lasti
+
+
 def _leave_receipt(hosted: dict[str, Any], event: str) -> None:
     with suppress(OSError), open(os.path.join(hosted["receipts"], event), "ab"):
         pass
@@ -62,7 +104,10 @@ class _Loader:
         if module.__spec__:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        _patch(module, self._hosted)
+        if module.__name__ in _SEEDED and _is_seeded(self._hosted):
+            getattr(module, _SEEDED[module.__name__])(self._hosted["seed"])
+        if module.__name__ in _WATCHED:
+            _patch(module, self._hosted)
 
 
 class _Finder:
@@ -73,7 +118,7 @@ class _Finder:
         self._searched: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in _WATCHED or name in self._searched:  # Another hook may ask all hooks, as this one does.
+        if name not in (*_WATCHED, *_SEEDED) or name in self._searched:  # Another hook may ask all, as this one does.
             return None
         self._searched.add(name)
         try:
@@ -99,5 +144,11 @@ if __name__ == "sitecustomize":
     if _HOSTED in os.environ:
         _hosted = json.loads(os.environ[_HOSTED])
         _leave_receipt(_hosted, "python")
+        if _is_seeded(_hosted):
+            import random
+
+            random.seed(_hosted["seed"])
+        if _hosted.get("check"):
+            _note_variables(_hosted)
         sys.meta_path.insert(0, _Finder(_hosted))
     _run_hidden_sitecustomize()

@@ -63,7 +63,7 @@ class Arrival(NamedTuple):
 
     A user's own loop that splits its batches takes at most `max_share` of each, and is at that `place` in the data.
     Either is 0 if it has none. The places of the sites with the least `doubt` hold. It has left out
-    `skipped_updates` of the job's exact steps.
+    `skipped_updates` of the job's exact steps. `ending` is the value of the `Ending` that a loop asks for.
     """
 
     step: int
@@ -97,6 +97,7 @@ class Arrival(NamedTuple):
     skipped_updates: float = 0.0
     overlap_seconds: float = 0.0
     was_early: float = 0.0
+    ending: float = 0.0
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:

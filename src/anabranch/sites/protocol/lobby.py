@@ -8,7 +8,6 @@ This only keeps sites from deriving different jobs. `Admission` still checks eve
 from collections.abc import Callable
 from typing import NamedTuple
 
-from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.definition import JobDefinition, make_definition_error
 from anabranch.sites.log.events import Decide
 from anabranch.sites.log.heartbeats import SiteStatus
@@ -21,6 +20,7 @@ from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
 from anabranch.sites.transport.relay.tokens import Relay
 from anabranch.utils.formatting import escape_unprintable
+from anabranch.utils.launch_info import read_join_seconds
 from anabranch.utils.status import log_wrapped
 
 _LOOK_SECONDS = 10.0

@@ -400,6 +400,7 @@ class ElasticGroup:
             data_size=data_size,
             data_id=data_id,
             max_share=self.membership.settings.max_share or 0.0,
+            ending=float(self.steps.wanted_ending.value),
         )
 
     def complete_proposal(self, proposal: Proposal, span: range, length: int, sums: Sums) -> Proposal:

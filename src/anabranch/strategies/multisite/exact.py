@@ -25,10 +25,12 @@ from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.sites import Proposal
 from anabranch.strategies.multisite.contribution import Contribution, StepNotes
+from anabranch.strategies.multisite.job_steps import find_ending
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.runtime.task_state import find_lockstep_scope
 from anabranch.strategies.sync.rounds import Rounds
 from anabranch.types import Batch, Step
+from anabranch.utils.shares import Ending
 
 if TYPE_CHECKING:
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
@@ -134,11 +136,12 @@ def average_gradient(sites: "ElasticGroup", own: Contribution, taken: int) -> tu
     notes = notes_exchange.read(sites.membership.attached)
     last = sites.membership.last
     has_weight = bool(last and any(last.weights.values()))
-    is_empty = bool(last and (notes.overflow or not any(each.share for each in last.arrivals.values())))
+    is_void = bool(last and (notes.overflow or find_ending(last) is Ending.AT_ONCE))
+    is_empty = is_void or bool(last and (not any(each.share for each in last.arrivals.values())))
     notes = notes._replace(is_undefined=bool(last and own.checks_gradient and not (is_empty or has_weight)))
     is_skipped = is_empty or notes.is_undefined
     sites.accept_round(pending, weight, is_skipped=is_skipped)
     if not is_skipped:
         with record_function("anabranch::store"):
             exchange.store(sealed, outcome, weight)
-    return has_weight and not notes.overflow, notes
+    return has_weight and not is_void, notes

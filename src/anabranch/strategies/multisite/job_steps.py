@@ -6,7 +6,7 @@ from typing import NamedTuple
 from anabranch.sites import REGULAR, Arrival, Commit, Membership, StepClock, locate_share, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.notices import notice
-from anabranch.utils.shares import Parts
+from anabranch.utils.shares import Ending, Parts
 
 _LEAST_ITEMS = 1e-3  # In an arrival, 0 stands for a site that counts none.
 
@@ -33,6 +33,12 @@ class Work(NamedTuple):
     terms: float = 0.0
 
 
+def find_ending(commit: Commit) -> Ending:
+    """Return the highest ending that any site has asked for in `commit`."""
+    values = {each.ending for each in commit.arrivals.values()}
+    return next((ending for ending in reversed(Ending) if ending.value in values), Ending.NONE)
+
+
 class JobSteps:
     """The owner of a site's steps, for as long as the site is connected.
 
@@ -50,11 +56,15 @@ class JobSteps:
         length: The step at which the job ends, or 0 if that is not known.
         share: The site's part of each batch of the present task, once it is known that the job splits its batches.
         is_exact: Whether each step is a round of gradients, which no site can skip.
+        wanted_ending: The ending that this site asks for in its rounds.
+        ending: The highest that any has asked for, in the rounds that have been applied.
     """
 
     def __init__(self, membership: Membership, batch: int = 0, *, skips_idle: bool = True) -> None:
         self.batch = batch
         self.length = 0
+        self.wanted_ending = Ending.NONE
+        self.ending = Ending.NONE
         self._membership = membership
         self.skips_idle = skips_idle
         self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow
@@ -239,6 +249,8 @@ class JobSteps:
         All sites must call this at the same step, which is the one at which they apply that round.
         """
         self._begin_to_split(commit and commit.splits)
+        if commit and (ending := find_ending(commit)) is not Ending.NONE:
+            self.ending = ending
         if self.share:
             self._divide_after(commit)
             self._move_share(*self._locate_share())

@@ -52,6 +52,8 @@ class LightningSite:
         self._loaders: Any = None
         self._shufflers = list[Shuffler]()
         self._is_new = True
+        self._has_stopped = False  # whether all sites have agreed to
+        self._shared_names: set[str] | None = None  # of the metrics that are means, while an epoch ends
         self._owes_validation = False  # whether one was due in the steps that are being skipped
         self._is_late = False  # whether the other sites have passed the running validation
         if job.steps != job.own.steps:
@@ -68,6 +70,10 @@ class LightningSite:
         attachment.wrap(self._epoch.val_loop, compat.END_VALIDATION, self._sharing_metrics)
         if split:
             attachment.wrap(compat.get_logger_connector(trainer), "on_batch_end", self._sharing_step_metrics)
+        # These are the first to read what the module has logged in `on_train_epoch_end`.
+        attachment.wrap(compat.get_logger_connector(trainer), "on_epoch_end", self._reading_epoch_metrics)
+        for callback in (*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks):
+            attachment.wrap(callback, "on_train_epoch_end", self._reading_epoch_metrics)
         for callback in trainer.early_stopping_callbacks:
             attachment.intercept(callback, compat.SKIPS_STOPPING_CHECK, lambda check, x: check(x) or not self._is_new)
         for callback in trainer.checkpoint_callbacks:
@@ -132,6 +138,7 @@ class LightningSite:
             fetcher.done |= split is not None
             advance(fetcher)
             return
+        self._job.begin_batch()
         if not self._is_behind:
             self._job.skip_idle_step()
         if not self._is_behind and (split is None or split.has_microbatch()):
@@ -159,19 +166,42 @@ class LightningSite:
             end(fetcher)
         finally:
             self._is_late = False
+        if not compat.is_accumulating(self._epoch):
+            self._share_request()
 
     def _end_epoch(self, end: Any) -> None:
         if not self._is_behind:
+            self._shared_names = set()
+            self._share_epoch_metrics()
+            try:
+                end()
+            finally:
+                self._shared_names = None
             if self._split:
-                self._average(compat.get_epoch_metrics(self._trainer), self._split.epoch_examples, "epoch")
                 self._split.epoch_examples = 0
-            end()
             self._share_stop()
+            self._share_request()
             return
         # The hooks would look for the metrics of a validation that was skipped.
         compat.discard_epoch_metrics(self._trainer)
         self._fit.epoch_progress.increment_processed()
         self._fit.epoch_progress.increment_completed()
+
+    def _share_epoch_metrics(self) -> None:
+        """At the end of an epoch, average those of its metrics that have been logged since the last call."""
+        if not self._split or self._shared_names is None:
+            return
+        metrics = {
+            name: x for name, x in compat.get_epoch_metrics(self._trainer).items() if name not in self._shared_names
+        }
+        if metrics or not self._shared_names:
+            self._average(metrics, self._split.epoch_examples, "epoch")
+        self._shared_names |= {"", *metrics}
+
+    @contextmanager
+    def _reading_epoch_metrics(self) -> Iterator[None]:
+        self._share_epoch_metrics()
+        yield
 
     def _update_schedulers(self, update: Any, interval: str, update_plateau_schedulers: bool) -> None:
         """Stretch a schedule in steps, which the module has made for the trainer's own length, over the job's."""
@@ -218,3 +248,10 @@ class LightningSite:
     def _share_stop(self) -> None:
         if self._trainer.early_stopping_callbacks:
             self._trainer.should_stop = self._job.share_stop(wants_stop=bool(self._trainer.should_stop))
+            self._has_stopped = bool(self._trainer.should_stop)
+
+    def _share_request(self) -> None:
+        """Let any other request to stop hold for all sites, and wait until it does."""
+        if not self._has_stopped:
+            self._has_stopped = self._job.decide_stop(wants_stop=bool(self._trainer.should_stop))
+        self._trainer.should_stop = self._has_stopped

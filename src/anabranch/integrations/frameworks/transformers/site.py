@@ -63,6 +63,7 @@ class TrainerSite:
         self._last_step: int | None = None
         self._examples: int | None = None  # of an evaluation whose metrics have yet to be shared
         self._is_evaluating = False
+        self._has_stopped = False  # whether all sites have agreed to
         self._postponed = set[str]()  # the actions that were due when the trainer could not take them
         self._is_late = False  # whether the other sites have passed the evaluation that is requested
         self._epoch_arguments: dict[str, Any] = {}
@@ -182,6 +183,7 @@ class TrainerSite:
             self._evaluate_and_save()
 
     def _get_or_skip_batches(self, get_batches: Any, *args: Any, **kwargs: Any) -> Any:
+        self._job.begin_batch()
         batches: Any = None if self._split else get_batches(*args, **kwargs)
         if not self._is_behind:
             self._job.skip_idle_step()
@@ -278,12 +280,23 @@ class TrainerSite:
     @contextmanager
     def _deciding(self) -> Iterator[None]:
         trainer = self._trainer
+        self._share_request()
         if trainer.control.should_evaluate:
             trainer.control.should_evaluate = self._prepare_evaluation()
         may_stop = self._decides and trainer.control.should_evaluate and not trainer.control.should_training_stop
         yield
         if may_stop:
             trainer.control.should_training_stop = self._job.share_stop(wants_stop=trainer.control.should_training_stop)
+            self._has_stopped = trainer.control.should_training_stop
+        self._share_request()
+
+    def _share_request(self) -> None:
+        """Let a callback's request to stop hold for all sites, and wait until it does."""
+        state = self._trainer.state
+        control = self._trainer.control
+        if not (self._has_stopped or state.global_step >= state.max_steps):
+            self._has_stopped = self._job.decide_stop(wants_stop=control.should_training_stop)
+            control.should_training_stop = self._has_stopped
 
     def _prepare_evaluation(self) -> bool:
         """Return whether the trainer should now make the evaluation that it has requested, and decide by it."""

@@ -4,6 +4,8 @@ The site sends one text: "offer", or a JSON list with the hash and the first mis
 The coordinator answers with the offer, or with those bytes in order. The site acknowledges each binary message with an
 empty text. A text from the coordinator instead names a file that is no longer the offered one.
 
+The site's text may also be "digest", for that of the offer, or "mismatch" and some words on how its program differs.
+
 The coordinator keeps only as many bytes in flight as delay its link by a little, as in LEDBAT (RFC 6817, without its
 filters). A full queue there would hold up the rounds and the heartbeats of the sites that already train.
 """
@@ -28,6 +30,9 @@ from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile
 from anabranch.sites.transport.relay.tokens import Relay
 
 _OFFER = "offer"
+_DIGEST = "digest"
+_MISMATCH = "mismatch "
+_MAX_WORDS = 64
 _PIECE_BYTES = 32 << 10
 _BLOCK_BYTES = 1 << 20
 _MAX_WINDOW_BYTES = 32 << 20
@@ -82,11 +87,18 @@ class _Window:
         self._limit = min(max(self._limit + growth * size, _PIECE_BYTES), _MAX_WINDOW_BYTES)
 
 
-async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles) -> None:
-    """Answer one request of a site for the `shared` offer or its files."""
+async def serve_files(
+    connection: web.WebSocketResponse, shared: SharedFiles, on_mismatch: Callable[[list[str]], None]
+) -> None:
+    """Answer one request of a site for the `shared` offer or its files. `on_mismatch` gets the words of a report."""
     request = await _receive_text(connection)
     if request == _OFFER:
         await connection.send_str(shared.offer.text)
+    elif request == _DIGEST:
+        await connection.send_str(await asyncio.to_thread(lambda: shared.offer.digest))
+    elif request.startswith(_MISMATCH):
+        on_mismatch(request.split()[1:][:_MAX_WORDS])
+        await connection.send_str("")
     else:
         window = _Window()
         try:
@@ -147,10 +159,24 @@ def _read_block(shared: SharedFiles, offered: OfferedFile, offset: int) -> bytes
 
 async def fetch_offer(relay: Relay) -> Offer:
     """Return the offer at `relay`. Raise a `DialError` if it does not arrive, and a `UsageError` if it is invalid."""
+    return Offer.parse(await _ask(relay, _OFFER, 5 * _SILENT_SECONDS))  # A long list is one message.
+
+
+async def fetch_digest(relay: Relay) -> str:
+    """Return the digest of the offer at `relay`, or raise a `DialError`."""
+    return await _ask(relay, _DIGEST, _DIAL_SECONDS)
+
+
+async def report_mismatch(relay: Relay, words: Sequence[str]) -> None:
+    """Tell the host at `relay` in some `words` how this site's program differs from its own, or raise a `DialError`."""
+    await _ask(relay, _MISMATCH + " ".join(words[:_MAX_WORDS]), _DIAL_SECONDS)
+
+
+async def _ask(relay: Relay, request: str, seconds: float) -> str:
     async with open_websocket(relay, messages.FILES_PATH, {}, _DIAL_SECONDS) as connection:
-        await connection.send_str(_OFFER)
-        answer = await _receive(connection, 5 * _SILENT_SECONDS)  # A long list is one message.
-    return Offer.parse(answer if isinstance(answer, str) else "")
+        await connection.send_str(request)
+        answer = await _receive(connection, seconds)
+    return answer if isinstance(answer, str) else ""
 
 
 async def fetch_files(relay: Relay, wanted: Sequence[tuple[OfferedFile, int]], write: Callable[[bytes], None]) -> None:

@@ -9,16 +9,17 @@ import json
 import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from anabranch.errors import UsageError
 
 MAX_FILES = 50_000
+SEEDS = 1 << 32
 MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
 
-_FORMAT = 1
+_FORMAT = 2  # Format 1 had no seeds, no variables and no fingerprint.
 _MAX_COMMAND_CHARACTERS = 8000
 _MAX_VERSIONS = 100
 _BLOCK_BYTES = 1 << 20
@@ -46,12 +47,20 @@ class Offer:
         files: The files that it needs in its working folder.
         data_arguments: If the job is one of `anabranch train` that needs only data, the arguments that name those.
         versions: The releases of the host's training libraries, by their names.
+        seed: The job's seed for the global generators, if it has one.
+        hash_seed: The job's PYTHONHASHSEED, if it has one.
+        variables: The environment variables that the host has chosen to send.
+        fingerprint: The text of what the host's check has seen of the program, which a site's must match.
     """
 
     command: Sequence[str]
     files: Sequence[OfferedFile] = ()
     data_arguments: Sequence[str] | None = None
     versions: Mapping[str, str] = field(default_factory=dict)
+    seed: int | None = None
+    hash_seed: str | None = None
+    variables: Mapping[str, str] = field(default_factory=dict)
+    fingerprint: str | None = None
 
     @property
     def text(self) -> str:
@@ -60,8 +69,9 @@ class Offer:
 
     @property
     def digest(self) -> str:
-        """The hash of the command and the files, which is what a user agrees to."""
-        return hashlib.sha256(json.dumps([self.command, self.files]).encode()).hexdigest()
+        """The hash of the command, the files and any variables, which is what a user agrees to."""
+        content = [self.command, self.files, *sorted(self.variables.items())]
+        return hashlib.sha256(json.dumps(content).encode()).hexdigest()
 
     @classmethod
     def parse(cls, text: str) -> "Offer":
@@ -71,7 +81,7 @@ class Offer:
         except (ValueError, RecursionError):
             raise _make_error("it is not JSON") from None
         match content:
-            case {"format": 1, "command": command, "files": list(files), "versions": dict(versions)}:
+            case {"format": 1 | 2, "command": command, "files": list(files), "versions": dict(versions)}:
                 data_arguments = content.get("data_arguments")
             case _:
                 raise _make_error(f"it does not have format {_FORMAT}")
@@ -83,7 +93,7 @@ class Offer:
         offer = cls(command, [*map(_parse_file, files)], data_arguments, dict([*known.items()][:_MAX_VERSIONS]))
         if name := offer.find_collision():
             raise _make_error(f"the name {name!r} stands for two files or folders")
-        return offer
+        return _add_program_settings(offer, content)
 
     def find_collision(self) -> str:
         """Return a name that some systems could not tell from that of another file or folder, or ""."""
@@ -118,6 +128,31 @@ def hash_file(path: Path, count: Callable[[int], object]) -> "hashlib._Hash":
             digest.update(block)
             count(len(block))
     return digest
+
+
+def is_hash_seed(text: object) -> bool:
+    """Return whether `text` is a number that Python accepts as PYTHONHASHSEED."""
+    return isinstance(text, str) and bool(re.fullmatch(r"[0-9]{1,10}", text)) and int(text) < SEEDS
+
+
+def is_variable_name(name: str) -> bool:
+    """Return whether an offer may have an environment variable with that `name`. The launcher sets some itself."""
+    is_reserved = name.upper().startswith("ANABRANCH_") or name.upper() in ("PYTHONPATH", "PYTHONHASHSEED")
+    return bool(re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]{0,99}", name)) and not is_reserved
+
+
+def _add_program_settings(offer: Offer, content: Mapping[str, Any]) -> Offer:
+    seed = content.get("seed")
+    hash_seed = content.get("hash_seed")
+    if (seed, hash_seed) != (None, None) and not (type(seed) is int and 0 <= seed < SEEDS and is_hash_seed(hash_seed)):
+        raise _make_error("its seeds are invalid")
+    variables = content.get("variables", {})
+    if not (
+        isinstance(variables, dict) and all(map(is_variable_name, variables)) and _is_command([*variables.values()])
+    ):
+        raise _make_error("its environment variables are invalid")
+    fingerprint = content.get("fingerprint") if isinstance(content.get("fingerprint"), str) else None
+    return replace(offer, seed=seed, hash_seed=hash_seed, variables=variables, fingerprint=fingerprint)
 
 
 def _is_command(words: object) -> bool:

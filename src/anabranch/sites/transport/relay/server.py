@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from aiohttp import WSMsgType, web
@@ -86,6 +87,7 @@ class RelayServer:
 
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
+        mismatches: The latest reports of programs that differ from the host's, by the names of their sites.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class RelayServer:
         self._load = 0.0
         self._measured_at = (time.monotonic(), 0.0)
         self._refusals = Counter[str]()
+        self.mismatches = dict[str, list[str]]()
         self._is_closing = False
         self._ended = Future[None]()
         self.status = self._make_status()
@@ -381,7 +384,7 @@ class RelayServer:
         connection = await self._upgrade(guest, messages.MAX_TEXT_BYTES)
         try:
             with suppress(ConnectionError, TimeoutError):
-                await serve_files(connection, shared)
+                await serve_files(connection, shared, partial(self.mismatches.__setitem__, guest.invitation.name))
         except Malformed as error:
             await self._reject(connection, error)
         finally:

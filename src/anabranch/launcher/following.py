@@ -1,0 +1,72 @@
+"""What a further site's launcher keeps asking of the host: the job's seeds, and whether its offer has changed."""
+
+import asyncio
+import signal
+import threading
+import time
+from contextlib import suppress
+
+from anabranch.errors import CommunicationError, UsageError
+from anabranch.launcher.command import Command
+from anabranch.sites import DialError, Offer, Relay, Token, fetch_digest, fetch_offer, parse_relay_address
+from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
+
+_POLL_SECONDS = 1.0
+
+
+def wait_for_seeds(token: Token) -> tuple[int | None, str | None]:
+    """Return the seed and the PYTHONHASHSEED of the job of a `token` from `host`, once its coordinator answers."""
+    relay = Relay(*parse_relay_address(str(token.address)), token)
+    deadline = time.monotonic() + read_join_seconds()
+    while True:
+        try:
+            offer = asyncio.run(fetch_offer(relay))
+        except DialError as error:
+            if error.cause == "certificate":
+                raise UsageError(
+                    f"The coordinator at {relay} does not fit this token: {error}. {error.remedy}"
+                ) from None
+            if error.cause == "token":  # It offers nothing, or the site itself will say what is wrong.
+                return None, None
+            if time.monotonic() > deadline:
+                raise CommunicationError(
+                    f"The coordinator at {relay} has not answered: {error}. Check that the host runs. To wait longer, "
+                    f"raise {JOIN_SECONDS}."
+                ) from None
+            time.sleep(_POLL_SECONDS)
+        else:
+            return offer.seed, offer.hash_seed
+
+
+class OfferWatch:
+    """A thread that notices when the host at `relay` replaces the `offer` of a job with a seed, until it is closed.
+
+    Attributes:
+        offer: That offer.
+        has_stopped_site: Whether `stop_if_outdated` has stopped a command.
+    """
+
+    def __init__(self, relay: Relay, offer: Offer) -> None:
+        self.offer = offer
+        self.has_stopped_site = False
+        self._relay = relay
+        self._is_outdated = False
+        self._closed = threading.Event()
+        if offer.seed is not None:
+            threading.Thread(target=self._follow, daemon=True, name="anabranch offer").start()
+
+    def stop_if_outdated(self, command: Command) -> None:
+        """Ask `command` to save and stop, if it runs a version that the host no longer offers."""
+        if self._is_outdated and not command.is_stopping:
+            self.has_stopped_site = True
+            command.send_signal(signal.SIGTERM)
+
+    def close(self) -> None:
+        """End the thread."""
+        self._closed.set()
+
+    def _follow(self) -> None:
+        digest = self.offer.digest
+        while not (self._is_outdated or self._closed.wait(_POLL_SECONDS)):
+            with suppress(DialError):  # The site itself reports a coordinator that is away.
+                self._is_outdated = asyncio.run(fetch_digest(self._relay)) not in ("", digest)

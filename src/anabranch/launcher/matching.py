@@ -1,0 +1,101 @@
+"""The test that a further site's copy of a program computes what the host's does, and what both are told of it."""
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from anabranch.errors import UsageError
+from anabranch.launcher.check import CheckFailed, run_check
+from anabranch.launcher.folder import SiteFolder
+from anabranch.launcher.lines import say
+from anabranch.sites import DialError, Offer, Relay, is_variable_name, report_mismatch
+from anabranch.utils.files import write_bytes
+from anabranch.utils.fingerprint import BATCHES, EXAMPLES, GRADIENT, LOSS, Fingerprint, compare_fingerprints
+from anabranch.utils.formatting import format_name_list
+
+_KINDS = {EXAMPLES: "examples", BATCHES: "first batches", LOSS: "first loss", GRADIENT: "first gradient"}
+_VARIABLE = "$"
+_CAUSES = (
+    "Likely causes are a generator without a seed, another order of the files, another number of workers that pack "
+    "the data (dataset_num_proc), another version of a library, or an environment variable."
+)
+
+
+def match_program(
+    relay: Relay, site: SiteFolder, offer: Offer, command: Sequence[str], folder: Path, *, allows_other_steps: bool
+) -> None:
+    """Run `command` briefly in `folder`, unless that has been done for this `offer`, and compare it with the host's.
+
+    Raises:
+        UsageError: It differs. The host at `relay` has then been told.
+        CheckFailed: It has failed before its first step, or was stopped.
+    """
+    host = Fingerprint.parse(offer.fingerprint)
+    record = site.path / "matched"
+    key = hashlib.sha256(f"{offer.digest} {offer.fingerprint}".encode(errors="replace")).hexdigest().encode()
+    if host is None or (record.is_file() and record.read_bytes() == key):
+        return
+    say("Checking that the command computes here what it does at the host.")
+    own = _take_fingerprint(offer, command, folder, allows_other_steps=allows_other_steps)
+    missing = [name for name in filter(is_variable_name, host.variables) if name not in {*os.environ, *offer.variables}]
+    differences, omissions = compare_fingerprints(host, own) if own else ({}, ["It could not be compared."])
+    if differences or missing:
+        with suppress(DialError):
+            asyncio.run(report_mismatch(relay, [*differences, *(_VARIABLE + name for name in missing)]))
+    if differences:
+        found = ", and ".join(differences.values())
+        raise UsageError(
+            f"This site has not joined, because its program differs from the host's: {found}. "
+            f"{_describe_causes(missing)} To join with a program or data of your own, add your command after the token "
+            "and two dashes."
+        )
+    say(" ".join(filter(None, ["No difference was found." if own else "", *omissions, _describe_variables(missing)])))
+    write_bytes(record, key)
+
+
+def _take_fingerprint(
+    offer: Offer, command: Sequence[str], folder: Path, *, allows_other_steps: bool
+) -> Fingerprint | None:
+    try:
+        report = run_check(
+            command,
+            times_steps=False,
+            allows_other_steps=allows_other_steps,
+            environment=offer.variables,
+            folder=folder,
+            settings={"check": "fingerprint", "seed": offer.seed, "hash_seed": offer.hash_seed},
+        )
+    except CheckFailed as failure:
+        if failure.is_stopped or not failure.has_trained:
+            raise
+        return None  # This machine may have room only for a part of a batch.
+    return Fingerprint.parse(report.fingerprint)
+
+
+def describe_mismatch(name: str, words: Sequence[str]) -> str:
+    """Return what the host is told if the site `name` has reported these `words`. It shows none that it cannot know."""
+    missing = [word[1:] for word in words if word.startswith(_VARIABLE) and is_variable_name(word[1:])]
+    kinds = [text for kind, text in _KINDS.items() if kind in words]
+    if not kinds:
+        return f"The site {name} joins. {_describe_variables(missing)}".strip()
+    return (
+        f"The site {name} has not joined, because its program differs in the {' and the '.join(kinds)}. "
+        f"{_describe_causes(missing)}"
+    )
+
+
+def _describe_causes(missing: Sequence[str]) -> str:
+    return f"{_describe_variables(missing)} {_CAUSES}".strip()
+
+
+def _describe_variables(names: Sequence[str]) -> str:
+    if not names:
+        return ""
+    kind, each = ("variable", "it") if len(names) == 1 else ("variables", "each")
+    return (
+        f"The program reads the {kind} {format_name_list(names)}, which only the host has set. If that is no secret, "
+        f"the host can send {each} with --env {names[0]}."
+    )
