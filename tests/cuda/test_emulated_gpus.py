@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,9 @@ from site_threads import Coordinator, RelayCoordinator, wait_until
 from time_limits import scale_timeout
 
 from anabranch.cli.main import main
+from anabranch.launcher.check import run_check
 from anabranch.strategies.registry import catalogue
+from anabranch.utils.fingerprint import Fingerprint, compare_fingerprints
 
 HERE = Path(__file__).parent
 ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")
@@ -313,3 +316,21 @@ def test_check_lines_up_noise_and_needs_no_more_memory_than_the_program_alone(dt
     assert (report["verdict"], report["has_noise"], report["is_complete"]) == ("same", True, True)
     alone, checked = (float((tmp_path / name).read_text()) for name in ("alone", "checked"))
     assert checked < alone + 0.25  # in units of the weights, of which a layer has a sixteenth
+
+
+def test_fingerprint_on_a_gpu_matches_that_on_a_cpu_unless_the_program_differs(tmp_path):
+    script = HERE.parent / "launcher/text_classifier.py"
+    on_gpu = [f"{ENVIRONMENT}/bin/python", "-c", f"import hostcuda, runpy; runpy.run_path({str(script)!r})"]
+
+    def take(command, **changes):
+        environment = {"CHANGES": json.dumps({"dropout": 0.3, "crops": "global"} | changes)}
+        if command is on_gpu:
+            environment = make_environment(**environment)
+            command = ["sh", "-c", 'PYTHONPATH="$PYTHONPATH:$0" exec "$@"', environment["PYTHONPATH"], *command]
+        options = {"times_steps": False, "allows_other_steps": False, "folder": tmp_path, "environment": environment}
+        settings = {"check": "fingerprint", "seed": 1, "hash_seed": "1"}
+        return Fingerprint.parse(run_check(command, settings=settings, **options).fingerprint)
+
+    host = take([sys.executable, str(script)])
+    assert compare_fingerprints(host, take(on_gpu, device="cuda")) == ({}, [])
+    assert "gradient" in compare_fingerprints(host, take(on_gpu, device="cuda", constant=1.2)).differences

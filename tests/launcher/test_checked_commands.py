@@ -57,7 +57,7 @@ def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
     assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
 
 
-@pytest.mark.parametrize("batches", [13, 34, 35])
+@pytest.mark.parametrize("batches", [14, 35, 36])
 def test_loop_that_ends_within_a_round_of_timing_keeps_the_complete_ones(batches, check):
     report = check(*LOOP, str(batches))
     assert report.verdict == "same"

@@ -2,6 +2,7 @@
 
 import copy
 import os
+import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -87,11 +88,18 @@ def _digest(data: object) -> tuple[int, list[float]]:
     return checksum, sketch(torch.cat(samples))
 
 
+def _shorten_path(text: str) -> str:
+    """Return `text`, but if that is the path of a file or a folder, without what differs between machines."""
+    if len(text) > _MAX_PATH or not re.search(r"[/\\]", text) or not os.path.exists(text):  # noqa: PTH110 - it never raises
+        return text
+    path = Path(text).absolute()
+    return path.relative_to(Path.cwd()).as_posix() if path.is_relative_to(Path.cwd()) else path.name
+
+
 def _iter_leaves(value: Any) -> Iterator[bytes | Tensor]:
     """Yield the texts and the arrays in `value`. Objects of other kinds count as nothing."""
     if isinstance(value, str):
-        is_path = len(value) < _MAX_PATH and os.sep in value and os.path.exists(value)  # noqa: PTH110 - it never raises
-        yield (Path(value).name if is_path else value).encode(errors="replace")  # Each machine has its own folders.
+        yield _shorten_path(value).encode(errors="replace")
     elif isinstance(value, bytes | Integral):
         yield value if isinstance(value, bytes) else str(int(value)).encode()
     elif isinstance(value, Mapping):
