@@ -17,13 +17,13 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 import anabranch
+from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.integrations.spread.schedule import Schedule, advance_scheduler
 from anabranch.strategies.diloco import DiLoCo
 from anabranch.strategies.multisite.site_statistics import pool_statistics
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import format_summary_lines
-from anabranch.utils.launch_info import JOIN_SECONDS
 from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.slow

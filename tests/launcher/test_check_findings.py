@@ -119,6 +119,7 @@ def test_short_epochs_keep_their_length(options, check):
 
 
 @starts_processes
+@pytest.mark.full_only
 def test_trainer_whose_rare_microbatch_cannot_be_cut_takes_whole_ones(check):
     report = check(*TRAINER, "lightning", "rare-negatives", "2", times_steps=True)
     assert (report.verdict, report.shares[-1].sites) == ("same", 2), report

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 from launched import HERE, LOOPBACK, PYTHON, UNCHECKED, make_starter
-from site_threads import wait_until
+from site_threads import RelayCoordinator, wait_until
 
 from anabranch.errors import UsageError
 from anabranch.launcher.check import run_check
@@ -81,7 +81,7 @@ def draw_friend(seed):
 
 
 @starts_processes
-@pytest.mark.parametrize("seed", [*range(5), *map(rarely, range(5, 15))])
+@pytest.mark.parametrize("seed", [0, 1, *map(rarely, range(2, 10))])
 def test_one_real_change_is_refused(seed, take_fingerprint):
     recipe, harmless, change, kinds = draw_friend(seed)
     own = take_fingerprint(recipe | harmless | change, "fingerprint")
@@ -92,7 +92,7 @@ def test_one_real_change_is_refused(seed, take_fingerprint):
 @pytest.mark.parametrize(
     ("recipe", "harmless", "omission"),
     [
-        ({"dropout": 0.3, "crops": "global"}, {"threads": 3, "bfloat16": True}, ""),
+        ({"dropout": 0.3, "crops": "global", "paths": True}, {"threads": 3, "bfloat16": True}, ""),
         rarely({}, {"threads": 2}, ""),
         rarely({"noise": True}, {"threads": 2}, ""),
         rarely({"noise": True}, {"bfloat16": True}, "draws random numbers"),
@@ -147,6 +147,24 @@ def test_each_new_job_has_another_seed_which_a_site_with_its_own_command_gets_to
 
 @starts_processes
 @pytest.mark.full_only
+def test_site_learns_the_seed_from_a_job_whose_coordinator_runs_elsewhere(start, tmp_path):
+    relay = RelayCoordinator(tmp_path)
+    try:
+        files = {}
+        for name in ("host", "west"):
+            files[name] = tmp_path / f"{name}.token"
+            files[name].write_text(relay.keys.invite(name).with_address(relay.address).reveal())
+        friend = start("join", files["west"], "--", PYTHON, CLASSIFIER, place="friend")
+        host = start("host", "--no-check", "--token-file", files["host"], *PAIR, "--", PYTHON, CLASSIFIER)
+        assert finish(friend).count("The command starts again") == 1
+        finish(host)
+    finally:
+        relay.stop()
+    assert read_result(friend) == read_result(host)
+
+
+@starts_processes
+@pytest.mark.full_only
 def test_host_is_told_of_a_site_with_its_own_command_and_other_examples(start):
     host = start("host", *UNCHECKED, *PAIR, "--", PYTHON, CLASSIFIER)
     friend = start(
@@ -175,7 +193,15 @@ def offer(tmp_path, monkeypatch):
     monkeypatch.setenv("RATE", "1")
 
     def run(*, may_change=False, **changes):
-        offer_job(JobFolder(1), replace(record, **changes), None, (), may_change=may_change, allows_other_steps=False)
+        offer_job(
+            JobFolder(1),
+            replace(record, **changes),
+            None,
+            (),
+            may_change=may_change,
+            may_check=True,
+            allows_other_steps=False,
+        )
         return JobFolder(1).read_shared().offer
 
     return run

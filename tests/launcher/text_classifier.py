@@ -32,8 +32,9 @@ class Texts(Dataset):
         text, kind = rows[index]
         crops = {"none": lambda _: 0, "global": random.randrange, "unseeded": own_generator.integers}
         start = crops[changes.get("crops", "none")](4)
+        path = str(Path.cwd()) if changes.get("paths") else ""
         tokens = torch.tensor([vocabulary[word] for word in text[start : start + 8]])
-        return tokens, torch.linspace(0, 1, 8) ** changes.get("transform", 1), classes.index(kind), str(Path.cwd())
+        return tokens, torch.linspace(0, 1, 8) ** changes.get("transform", 1), classes.index(kind), path
 
 
 class Model(nn.Module):

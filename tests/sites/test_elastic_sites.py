@@ -24,6 +24,7 @@ from time_limits import scale_timeout
 from torch import nn
 
 import anabranch
+from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
@@ -35,7 +36,6 @@ from anabranch.strategies.multisite.shared_settings import list_elastic_strategi
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.launch_info import JOIN_SECONDS
 
 ELASTIC = ["averaging", "bmuf", "diloco", "streaming-diloco", "slowmo"]
 

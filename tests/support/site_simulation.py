@@ -31,6 +31,7 @@ import torch
 from site_rules import TIMEOUT, Referee
 from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreServer, World
 
+from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites import member
 from anabranch.sites.log import origins
@@ -51,7 +52,6 @@ from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.utils.launch_info import JOIN_SECONDS
 
 RECOVERY_SECONDS = 150
 EVERY = 3

@@ -23,7 +23,7 @@ from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.hosted_site import SEEDS, HostedSite
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, rename, try_lock
 
@@ -108,14 +108,14 @@ class SiteFolder:
     def read_seeds(self) -> dict[str, Any] | None:
         """Return the `seed` and the `hash_seed` that the site has stored for its job, if it has ever been told."""
         with suppress(OSError, ValueError):
-            match json.loads((self.path / "seeds").read_bytes()):
+            match json.loads((self.path / SEEDS).read_bytes()):
                 case {"format": 1, "seed": int() | None as seed, "hash_seed": str() | None as hash_seed}:
                     return {"seed": seed, "hash_seed": hash_seed}
         return None
 
     def write_seeds(self, seed: int | None, hash_seed: str | None) -> None:
         """Store the seeds of the site's job, which are None if it has none."""
-        write_json(self.path / "seeds", {"format": 1, "seed": seed, "hash_seed": hash_seed})
+        write_json(self.path / SEEDS, {"format": 1, "seed": seed, "hash_seed": hash_seed})
 
     def forget_job(self) -> None:
         """Delete the notes with which the site would resume. The tool's checkpoints stay."""

@@ -1,41 +1,22 @@
-"""What a further site's launcher keeps asking of the host: the job's seeds, and whether its offer has changed."""
+"""What a further site's launcher asks of the host: the job's seeds, and whether its offer has changed."""
 
 import asyncio
 import signal
 import threading
-import time
 from contextlib import suppress
 
-from anabranch.errors import CommunicationError, UsageError
 from anabranch.launcher.command import Command
+from anabranch.launcher.folder import SiteFolder
 from anabranch.sites import DialError, Offer, Relay, Token, fetch_digest, fetch_offer, parse_relay_address
-from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 
 _POLL_SECONDS = 1.0
 
 
-def wait_for_seeds(token: Token) -> tuple[int | None, str | None]:
-    """Return the seed and the PYTHONHASHSEED of the job of a `token` from `host`, once its coordinator answers."""
-    relay = Relay(*parse_relay_address(str(token.address)), token)
-    deadline = time.monotonic() + read_join_seconds()
-    while True:
-        try:
-            offer = asyncio.run(fetch_offer(relay))
-        except DialError as error:
-            if error.cause == "certificate":
-                raise UsageError(
-                    f"The coordinator at {relay} does not fit this token: {error}. {error.remedy}"
-                ) from None
-            if error.cause == "token":  # It offers nothing, or the site itself will say what is wrong.
-                return None, None
-            if time.monotonic() > deadline:
-                raise CommunicationError(
-                    f"The coordinator at {relay} has not answered: {error}. Check that the host runs. To wait longer, "
-                    f"raise {JOIN_SECONDS}."
-                ) from None
-            time.sleep(_POLL_SECONDS)
-        else:
-            return offer.seed, offer.hash_seed
+def store_seeds(site: SiteFolder, token: Token) -> None:
+    """Let `site` store the seeds of the job of a `token` from `host`, if that answers. It then starts only once."""
+    with suppress(DialError):
+        offer = asyncio.run(fetch_offer(Relay(*parse_relay_address(str(token.address)), token)))
+        site.write_seeds(offer.seed, offer.hash_seed)
 
 
 class OfferWatch:

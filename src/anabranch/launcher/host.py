@@ -106,6 +106,7 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
                     report,
                     options.send or (),
                     may_change=options.resume,
+                    may_check=options.check is not False,
                     allows_other_steps=options.allow_other_steps,
                 )
             except CheckFailed as failure:
@@ -150,7 +151,7 @@ def _add_seeds(record: JobRecord) -> JobRecord:
         if record.hash_seed and own not in (None, record.hash_seed):
             say(f"The job keeps PYTHONHASHSEED={record.hash_seed}, with which it has begun, in place of {own}.")
         return record
-    if not record.split_batches or record.token_file:  # Only the host's own coordinator can tell the other sites.
+    if not record.split_batches:
         return replace(record, seed=None, hash_seed=None)
     seed = secrets.randbits(32) if record.seed is None else record.seed
     return replace(record, seed=seed, hash_seed=own or str(seed))

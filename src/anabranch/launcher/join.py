@@ -13,7 +13,7 @@ from anabranch.launcher.check import CheckFailed
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
 from anabranch.launcher.fetching import fetch_command, fetch_data, is_only_data, read_offer
 from anabranch.launcher.folder import SiteFolder, save_token
-from anabranch.launcher.following import OfferWatch, wait_for_seeds
+from anabranch.launcher.following import OfferWatch, store_seeds
 from anabranch.launcher.lines import say
 from anabranch.launcher.matching import match_program
 from anabranch.sites import (
@@ -69,8 +69,7 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
     check_coordinator(token)
     with site.locked():
         if is_hosted and site.read_seeds() is None:
-            save_token(token, site.token_file)
-            site.write_seeds(*wait_for_seeds(token))
+            store_seeds(site, token)
         return _run_site(site, token, options, command)
 
 
@@ -135,15 +134,19 @@ def _run_site(
         hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps, **site.read_seeds() or {})
         with closing(Command(command, hosted, watch.offer.variables if watch else {}, folder=fetched)) as running:
             signals.add(running)
-            while (code := running.poll()) is None:
+            while (code := running.poll()) is None and not running.hosted.has_receipt("lacks seeds"):
                 if watch and not signals.received:
                     watch.stop_if_outdated(running)
                 time.sleep(TICK_SECONDS)
             if watch and watch.has_stopped_site:
                 watch.has_stopped_site = not signals.received
                 return code or 1
-            code = running.find_exit_code(code)
+            lacks_seeds = running.hosted.has_receipt("lacks seeds")
+            code = running.find_exit_code(1 if code is None else code)
             has_joined = running.hosted.has_receipt("joined")
+    if lacks_seeds and not signals.received:
+        say("The job has a seed, which this site has only now learned. The command starts again with that.")
+        return _run_site(site, token, options, command, fetched, watch)
     if code == 0 and not signals.received:
         site.forget_job()
         if fetched == site.files:

@@ -39,6 +39,7 @@ def offer_job(
     sent: Sequence[str],
     *,
     may_change: bool,
+    may_check: bool,
     allows_other_steps: bool,
 ) -> None:
     """Let the coordinator of the job in `folder` offer its command and its files, and list those.
@@ -49,7 +50,8 @@ def offer_job(
         report: That of its check, if it has just had one.
         sent: The paths of --send.
         may_change: Whether a job that has begun may continue with other files or variables.
-        allows_other_steps: That of a check, which a changed program needs for its new fingerprint.
+        may_check: Whether a changed program may run briefly, for its new fingerprint. Otherwise it has none.
+        allows_other_steps: That of such a check.
 
     Raises:
         CheckFailed: A changed program has failed in that check.
@@ -68,7 +70,9 @@ def offer_job(
             "which the other sites must then agree, or --new to start another."
         )
     fingerprint = report.fingerprint if report else old.fingerprint
-    if old.fingerprint and not record.sends_nothing and (changes or list(old.command) != list(offer.command)):
+    if earlier and (changes or list(old.command) != list(offer.command)):
+        fingerprint = None
+    if old.fingerprint and not fingerprint and may_check and not record.sends_nothing:
         say("Taking the fingerprint of the changed program, which the other sites must match.")
         settings = record.settings | {"check": "fingerprint"}
         report = run_check(record.command, times_steps=False, allows_other_steps=allows_other_steps, settings=settings)

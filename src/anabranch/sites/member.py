@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed import PrefixStore
 
 from anabranch.comm.base import Communicator, LinkUsage
-from anabranch.comm.processes import load_backend, sharing_errors
+from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
@@ -51,7 +51,7 @@ from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
-from anabranch.utils.launch_info import JOIN_SECONDS, is_hosted, read_join_seconds
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.packages import format_upgrade_command
@@ -623,9 +623,9 @@ class Membership:
         result: T | None = self._await(partial(self.protocol.exchange_after_end, exchange))
         return None if self.processes.any(result is None) else result
 
-    def report_generators(self, hashes: list[str]) -> None:
-        """Publish the `hashes` of the site's random number generators. Call it before the site enters."""
-        self.protocol.client.update_status(generators=hashes)
+    def report_generators(self, hashes: list[str], seeds: list[str] | None = None) -> None:
+        """Publish the `hashes` of the site's random number generators, and any `seeds` of its job, before it enters."""
+        self.protocol.client.update_status(generators=hashes, seeds=seeds)
 
     def list_older_generators(self) -> set[str]:
         """Return the hashes that the older members have published, or if this site is none, all other sites."""

@@ -3,7 +3,7 @@
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -13,10 +13,13 @@ from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused", "checked"]
+Event = Literal["python", "joined", "refused", "checked", "lacks seeds"]
 
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
+
+SEEDS = "seeds"
+"""The name of the file in a site's folder that has its job's seeds."""
 
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
@@ -73,6 +76,16 @@ class HostedSite:
     def text(self) -> str:
         """The value of the environment variable."""
         return json.dumps(asdict(self))
+
+    @property
+    def seed_texts(self) -> list[str] | None:
+        """The job's two seeds as its sites publish them, if it has any."""
+        return None if self.seed is None else [str(self.seed), str(self.hash_seed)]
+
+    def ask_for_restart(self, seed_texts: Sequence[str]) -> None:
+        """Tell the launcher that the command must begin again with the job's seeds, which have these `seed_texts`."""
+        write_json(Path(self.folder, SEEDS), {"format": 1, "seed": int(seed_texts[0]), "hash_seed": seed_texts[1]})
+        self.leave_receipt("lacks seeds")
 
     def leave_receipt(self, event: Event) -> None:
         """Tell the launcher that `event` has happened."""

@@ -29,10 +29,6 @@ OWN_COORDINATOR = "ANABRANCH_OWN_COORDINATOR"
 NEW_JOB = "ANABRANCH_NEW_JOB"
 """Environment variable, set by `anabranch host`: the same address, if that coordinator has never had a round."""
 
-JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
-"""Environment variable, set by the user: the seconds for which a rank or a site waits for the others to join."""
-_DEFAULT_JOIN_SECONDS = 1800.0  # The default timeout of torch.distributed.
-
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 
@@ -85,16 +81,6 @@ def ignoring_launcher(alone: bool = True) -> Iterator[None]:
 def is_hosted() -> bool:
     """Return whether this process belongs to a command that `anabranch host` or `join` runs as a site."""
     return HOSTED in os.environ
-
-
-def read_join_seconds(default: float | None = None) -> float:
-    """Return the seconds that a rank waits for others to join."""
-    try:
-        return float(os.environ.get(JOIN_SECONDS, default or _DEFAULT_JOIN_SECONDS))
-    except ValueError:
-        raise UsageError(
-            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
-        ) from None
 
 
 def is_checked() -> bool:

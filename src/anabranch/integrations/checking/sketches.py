@@ -67,7 +67,8 @@ def describe_data(order: JobOrder) -> Fingerprint:
 
 def _digest_twice(load: Callable[[], object]) -> Digest:
     """Return the parts of the digest of what `load` returns that another call repeats."""
-    (checksum, first), (other_checksum, second) = _digest(load()), _digest(load())
+    checksum, first = _digest(load())
+    other_checksum, second = _digest(load())
     is_repeated = measure_change(first, second) <= _REPEATED
     return Digest(checksum if checksum == other_checksum else None, first if is_repeated else None)
 

@@ -28,7 +28,8 @@ class SiteGenerators:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._job_seed = HostedSite.read().seed if is_hosted() else None
+        hosted = HostedSite.read() if is_hosted() else None
+        self._job_seed = hosted.seed if hosted else None
         self._device = torch.device("cpu")
         self._own_seeds = dict[str, int]()  # of the generators that have begun like another site's
         self._torch_seeds = list[int]()  # as of the last batch
@@ -42,7 +43,7 @@ class SiteGenerators:
         }
         self._published = [hash_text(f"{name} {value}") for name, value in self._hashes.items()]
         self._published.append(hash_text(f"{_TORCH} state {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"))
-        membership.report_generators(self._published)
+        membership.report_generators(self._published, hosted.seed_texts if hosted else None)
 
     def separate(
         self, device: torch.device, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool

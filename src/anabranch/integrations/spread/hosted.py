@@ -132,7 +132,11 @@ def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume
         # The first site is compiling the same kernels, which takes seconds on a new machine.
         prepare_codec(FewBits(4), torch.zeros(1, device="cpu"))
         job = lobby.wait_for_turn()
+        seeds = lobby.find_seeds()
     assert job is not None
+    if seeds and seeds != hosted.seed_texts and not process.has_trained:
+        hosted.ask_for_restart(seeds)  # The program has already drawn from other seeds.
+        raise SystemExit(1)
     process.job_options = job.definition.options
     strategy = _describe_strategy(job.definition.options, passed)
     splits = bool(job.splits or job.definition.splits)

@@ -51,7 +51,7 @@ def _is_seeded(hosted: dict[str, Any]) -> bool:
 
 def _note_variables(hosted: dict[str, Any]) -> None:
     """List each variable that is set, and that a file of the working folder reads. No value is written anywhere."""
-    folder = os.path.join(os.getcwd(), "")
+    folder = os.path.join(os.path.abspath(""), "")
     noted: set[str] = set()
     copying: list[object] = []
 
@@ -76,7 +76,7 @@ def _note_variables(hosted: dict[str, Any]) -> None:
 
 def _is_users(frame: Any, folder: str) -> bool:
     name = frame.f_code.co_filename
-    is_installed = "-packages" in name or name.startswith(("<", os.path.dirname(os.__file__)))
+    is_installed = "-packages" in name or name.startswith(("<", os.path.dirname(os.path.dirname(json.__file__))))
     return not is_installed and os.path.abspath(name).startswith(folder)
 
 

@@ -91,6 +91,8 @@ class SiteStatus:
     """The hashes of its training and test examples, as in `DataMarks`. `Membership` -> `Membership`."""
     generators: list[str] | None = None
     """The hashes of the random number generators with which its loop has started. `Membership` -> `Membership`."""
+    seeds: list[str] | None = None
+    """The seed and the PYTHONHASHSEED that its launcher has given its program. `Membership` -> `Lobby`."""
 
     # Its way to the next round.
 

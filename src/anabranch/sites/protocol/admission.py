@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import Literal
 
 from anabranch.comm.long_link import read_connections
+from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import (
@@ -43,7 +44,7 @@ from anabranch.sites.protocol.recovery import Recovery
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
-from anabranch.utils.launch_info import NEW_JOB, read_join_seconds
+from anabranch.utils.launch_info import NEW_JOB
 
 Place = Literal["member", "pending", "outside"]
 """A site's standing in a job. It is "pending" while it is being decided, and "outside" while the site must wait."""

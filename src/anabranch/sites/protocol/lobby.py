@@ -8,6 +8,7 @@ This only keeps sites from deriving different jobs. `Admission` still checks eve
 from collections.abc import Callable
 from typing import NamedTuple
 
+from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.definition import JobDefinition, make_definition_error
 from anabranch.sites.log.events import Decide
 from anabranch.sites.log.heartbeats import SiteStatus
@@ -18,9 +19,9 @@ from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
 from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
+from anabranch.sites.transport.relay.offer import is_hash_seed
 from anabranch.sites.transport.relay.tokens import Relay
 from anabranch.utils.formatting import escape_unprintable
-from anabranch.utils.launch_info import read_join_seconds
 from anabranch.utils.status import log_wrapped
 
 _LOOK_SECONDS = 10.0
@@ -111,6 +112,20 @@ class Lobby:
             return _A_MOMENT if may_be_restored else ""
 
         return self._wait(find_obstacle)
+
+    def find_seeds(self) -> list[str] | None:
+        """Return the valid seeds that the job's oldest member has from its launcher, if any."""
+        client = self._client
+        waited = WaitClock(client.system)
+        statuses = list[SiteStatus]()
+        while not statuses and client.job and client.job.members and waited.read() < client.timeout:
+            # A site publishes them before its step.
+            statuses = [x for site in client.job.members if (x := client.get_heartbeat(site).status).step is not None]
+            if not statuses:
+                client.refresh()
+                client.wait(client.job)
+        seeds = statuses[0].seeds if statuses else None
+        return seeds if seeds and len(seeds) == 2 and all(map(is_hash_seed, seeds)) else None
 
     def decide(self, defined: DefinedJob, *, splits: bool) -> bool:
         """Propose whether the `defined` job `splits` its batches, and return the decision, which may be another's."""

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
+from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.events import Answer, Close
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import REGULAR, Job, get_name
@@ -16,7 +17,6 @@ from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
 from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import escape_unprintable, format_name_list
-from anabranch.utils.launch_info import read_join_seconds
 from anabranch.utils.status import announce
 
 Answers = dict[str, dict[str, float]]

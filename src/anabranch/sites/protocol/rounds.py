@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import NO_MEMORY, Arrive, Drop, Vote
 from anabranch.sites.log.job import REGULAR, Job, Position
@@ -41,7 +42,6 @@ from anabranch.sites.transport.direct.connections import Connections
 from anabranch.sites.transport.direct.peers import Peers
 from anabranch.sites.transport.direct.store_client import StoreClient
 from anabranch.sites.transport.relay.tokens import Relay
-from anabranch.utils.launch_info import read_join_seconds
 from anabranch.utils.memory import is_out_of_memory
 
 

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterator
 
+from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.errors import CommunicationError, CoordinatorSilent
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import Job, get_name, get_site
@@ -11,7 +12,6 @@ from anabranch.sites.protocol.links import Links
 from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
 from anabranch.utils.formatting import format_count, format_name_list
-from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 
 _FIRST_CONTACT_SECONDS = 120.0
 _LONG_PAUSE_SECONDS = 60.0

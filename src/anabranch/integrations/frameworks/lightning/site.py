@@ -52,6 +52,7 @@ class LightningSite:
         self._loaders: Any = None
         self._shufflers = list[Shuffler]()
         self._is_new = True
+        self._wants_stop = False
         self._has_stopped = False  # whether all sites have agreed to
         self._shared_names: set[str] | None = None  # of the metrics that are means, while an epoch ends
         self._owes_validation = False  # whether one was due in the steps that are being skipped
@@ -162,12 +163,12 @@ class LightningSite:
             return
         self._is_late = self._owes_validation and not is_due(fetcher)
         self._owes_validation = False
+        self._share_request()  # A stop would make this site validate.
         try:
             end(fetcher)
         finally:
             self._is_late = False
-        if not compat.is_accumulating(self._epoch):
-            self._share_request()
+        self._share_request()
 
     def _end_epoch(self, end: Any) -> None:
         if not self._is_behind:
@@ -180,7 +181,7 @@ class LightningSite:
             if self._split:
                 self._split.epoch_examples = 0
             self._share_stop()
-            self._share_request()
+            self._share_request(ends_epoch=True)
             return
         # The hooks would look for the metrics of a validation that was skipped.
         compat.discard_epoch_metrics(self._trainer)
@@ -248,10 +249,12 @@ class LightningSite:
     def _share_stop(self) -> None:
         if self._trainer.early_stopping_callbacks:
             self._trainer.should_stop = self._job.share_stop(wants_stop=bool(self._trainer.should_stop))
-            self._has_stopped = bool(self._trainer.should_stop)
+            self._has_stopped |= bool(self._trainer.should_stop)
 
-    def _share_request(self) -> None:
-        """Let any other request to stop hold for all sites, and wait until it does."""
-        if not self._has_stopped:
-            self._has_stopped = self._job.decide_stop(wants_stop=bool(self._trainer.should_stop))
+    def _share_request(self, *, ends_epoch: bool = False) -> None:
+        """Let any other request to stop hold for all sites, and wait until it does. Several first end their step."""
+        self._wants_stop |= bool(self._trainer.should_stop)
+        is_in_step = not ends_epoch and compat.is_accumulating(self._epoch) and self._attachment.replica.size > 1
+        if not (self._has_stopped or is_in_step):
+            self._has_stopped = self._job.decide_stop(wants_stop=self._wants_stop)
         self._trainer.should_stop = self._has_stopped
