@@ -115,7 +115,8 @@ def run_check(
             remedies.append(_describe_part(*progress.part))
         for remedy in remedies:
             say(remedy)
-        is_altered = progress.is_altered and not (progress.part or is_refused)
+        lacks_memory = bool(progress.doing) and "memory" in last_line.lower()  # Its compared steps are not compiled.
+        is_altered = (progress.is_altered or lacks_memory) and not (progress.part or is_refused)
         raise CheckFailed(
             command.find_exit_code(code or 0),
             may_be_own=is_altered or _NO_INPUT in last_line,

@@ -9,7 +9,7 @@ from anabranch.launcher.command import Command
 from anabranch.launcher.folder import SiteFolder
 from anabranch.sites import DialError, Offer, Relay, Token, fetch_digest, fetch_offer, parse_relay_address
 
-_POLL_SECONDS = 1.0
+_POLL_SECONDS = 2.0  # The host's own program takes longer to start.
 
 
 def store_seeds(site: SiteFolder, token: Token) -> None:

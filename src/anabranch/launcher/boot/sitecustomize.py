@@ -104,10 +104,10 @@ class _Loader:
         if module.__spec__:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        if module.__name__ in _SEEDED and _is_seeded(self._hosted):
-            getattr(module, _SEEDED[module.__name__])(self._hosted["seed"])
         if module.__name__ in _WATCHED:
             _patch(module, self._hosted)
+        if module.__name__ in _SEEDED and _is_seeded(self._hosted):
+            getattr(module, _SEEDED[module.__name__])(self._hosted["seed"])
 
 
 class _Finder:

@@ -39,6 +39,7 @@ _MAX_WINDOW_BYTES = 32 << 20
 _TARGET_DELAY_SECONDS = 0.04
 _GAIN = 0.3
 _DIAL_SECONDS = 20.0
+_DIGEST_SECONDS = 3.0  # A longer attempt to reach a host that is away would notice its return late.
 _SILENT_SECONDS = 60.0
 
 
@@ -164,7 +165,7 @@ async def fetch_offer(relay: Relay) -> Offer:
 
 async def fetch_digest(relay: Relay) -> str:
     """Return the digest of the offer at `relay`, or raise a `DialError`."""
-    return await _ask(relay, _DIGEST, _DIAL_SECONDS)
+    return await _ask(relay, _DIGEST, _DIGEST_SECONDS)
 
 
 async def report_mismatch(relay: Relay, words: Sequence[str]) -> None:
@@ -173,7 +174,7 @@ async def report_mismatch(relay: Relay, words: Sequence[str]) -> None:
 
 
 async def _ask(relay: Relay, request: str, seconds: float) -> str:
-    async with open_websocket(relay, messages.FILES_PATH, {}, _DIAL_SECONDS) as connection:
+    async with open_websocket(relay, messages.FILES_PATH, {}, min(seconds, _DIAL_SECONDS)) as connection:
         await connection.send_str(request)
         answer = await _receive(connection, seconds)
     return answer if isinstance(answer, str) else ""
