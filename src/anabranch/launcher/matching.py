@@ -46,9 +46,9 @@ def match_program(
         with suppress(DialError):
             asyncio.run(report_mismatch(relay, [*differences, *(_VARIABLE + name for name in missing)]))
     if differences:
-        found = ", and ".join(differences.values())
+        findings = ", and ".join(differences.values())
         raise UsageError(
-            f"This site has not joined, because its program differs from the host's: {found}. "
+            f"This site has not joined, because its program differs from the host's: {findings}. "
             f"{_describe_causes(missing)} To join with a program or data of your own, add your command after the token "
             "and two dashes."
         )
@@ -76,7 +76,7 @@ def _take_fingerprint(
 
 
 def describe_mismatch(name: str, words: Sequence[str]) -> str:
-    """Return what the host is told if the site `name` has reported these `words`. It shows none that it cannot know."""
+    """Return the host's message on the site `name`, which has reported these `words`. Unknown ones are left out."""
     missing = [word[1:] for word in words if word.startswith(_VARIABLE) and is_variable_name(word[1:])]
     kinds = [text for kind, text in _KINDS.items() if kind in words]
     if not kinds:

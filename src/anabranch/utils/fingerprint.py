@@ -1,6 +1,6 @@
 """The fingerprint of a program, by which a site finds out whether it would compute what the host does.
 
-Whole numbers and texts are hashed. Other numbers are represented by sketches, which are short random projections, so
+Integers and texts are hashed. Other numbers are represented by sketches, which are short random projections, so
 that rounding changes them only a little. Whatever one machine cannot repeat by itself is not compared.
 """
 
@@ -23,7 +23,7 @@ _MAX_NOISE = 0.02
 
 
 class Digest(NamedTuple):
-    """The `checksum` of some data's shapes, whole numbers and texts, and the `sketch` of the rest.
+    """The `checksum` of some data's shapes, integers and texts, and the `sketch` of the rest.
 
     Either is None if loading the data again has changed it.
     """
@@ -45,7 +45,7 @@ class Digest(NamedTuple):
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """What a check has seen of a program before its first update.
+    """The observations of a check on a program, before its first update.
 
     Attributes:
         length: The number of its examples, or 0 for a stream.

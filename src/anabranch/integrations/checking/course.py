@@ -1,9 +1,9 @@
 """The steps of a check, in which one loop plays all sites of a job in turn.
 
-Its first steps give the program's fingerprint, which is all that a further site needs. Then it
-compares six batches with the parts of two unequal sites: the first four of an epoch, the middle
-one and the last. The fourth is compared at weights that have moved. It also times equal machines' shares. One round of
-that comes early, because a short loop may end before the check does.
+Its first steps give the program's fingerprint, which is all that a further site needs. Then it compares six batches
+with the parts of two unequal sites: the first four of an epoch, the middle one and the last. The fourth is compared at
+weights that have moved. It also times equal machines' shares. One round of that comes early, because a short loop may
+end before the check does.
 """
 
 import math
@@ -94,11 +94,10 @@ class Course:
         times_steps = self._hosted.check == "result and speed"
         yield from self._warm_up()
         steps = self.length // self._step_batches
-        planned = [*range(_IN_A_ROW), *(step for step in {steps // 2: 0, steps - 1: 0} if step >= _IN_A_ROW)]
+        planned = sorted({*range(_IN_A_ROW), steps // 2, max(0, steps - 1)})
         for number, step in enumerate(dict.fromkeys([*planned, *range(_MAX_ATTEMPTS)])):
-            if self.comparer.evidence.has_failed or (
-                number >= len(planned) and self._count_compared() >= _LEAST_COMPARED
-            ):
+            has_enough = number >= len(planned) and self._count_compared() >= _LEAST_COMPARED
+            if has_enough or self.comparer.evidence.has_failed:
                 break
             if times_steps and self._count_compared() >= _LEAST_COMPARED and not self._timer.rounds:
                 yield from self._time_round()
@@ -117,14 +116,8 @@ class Course:
         self.is_cut |= is_part and request.is_compared
         # No job would have those weights, so a failure there says nothing about its parts.
         part = (counts[number], share.batch) if is_part and not request.distance else None
-        self._tell(
-            Progress(
-                self._doing,
-                part,
-                request.is_compared and request.is_silenced,
-                request.noise in (Noise.ROWS, Noise.EQUAL),
-            )
-        )
+        is_altered = request.is_compared and request.is_silenced
+        self._tell(Progress(self._doing, part, is_altered, is_aligning=request.noise in (Noise.ROWS, Noise.EQUAL)))
         for _ in range(1 + self._lag):
             outcome = yield request
         return outcome
