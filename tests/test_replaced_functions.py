@@ -29,6 +29,8 @@ REPLACED = {
     "launcher/hooks.py: os.mkdir": ["os.mkdir"],
     "launcher/hooks.py: sys.excepthook": ["sys.excepthook"],
     "launcher/hooks.py: warnings.showwarning": ["warnings.showwarning"],
+    "launcher/own_updates.py: safetensors.torch.serialize_file": ["safetensors.torch.serialize_file"],
+    "launcher/own_updates.py: torch.save": ["torch.save"],
     "launcher/own_updates.py: torch.autograd.backward": ["torch.autograd.backward"],
     "launcher/own_updates.py: torch.autograd.grad": ["torch.autograd.grad"],
     "launcher/trainers.py: kind.__init__": ["ModelCheckpoint", "CSVLogger", "TensorBoardLogger"],

@@ -141,13 +141,15 @@ def test_program_neither_overwrites_nor_deletes_an_older_file(options, verdict, 
 
 
 OWN_UPDATES = """
-import torch
+import numpy, torch
+from safetensors.torch import save_file
 model = torch.nn.Linear(4, 1)
-for step in range(5):
-    loss = model(torch.ones(4)).square().sum()
+for step in range({steps}):
+    loss = model(torch.ones(4)).sum()
     {differentiate}
     for parameter, gradient in zip(model.parameters(), gradients):
-        parameter.data -= {rate} * gradient
+        parameter.data -= 0.01 * gradient
+{ending}
 open("ended", "w").close()
 """
 BACKWARD = "loss.backward(); gradients = [p.grad for p in model.parameters()]"
@@ -155,18 +157,21 @@ BACKWARD = "loss.backward(); gradients = [p.grad for p in model.parameters()]"
 
 @starts_processes
 @pytest.mark.parametrize(
-    ("differentiate", "rate"),
+    ("steps", "differentiate", "ending", "is_stopped"),
     [
-        (BACKWARD, 0.01),
-        rarely("gradients = torch.autograd.grad(loss, [*model.parameters()])", 0.01),
-        rarely(BACKWARD, 0),
+        (5, BACKWARD, "torch.save(model.state_dict(), 'model.npy')", True),
+        rarely(5, BACKWARD, "save_file(model.state_dict(), 'new.safetensors')", True),
+        rarely(300, "gradients = torch.autograd.grad(loss, [*model.parameters()])", "", True),
+        rarely(5, BACKWARD, "numpy.save('model.npy', model.weight.detach().numpy())", False),
     ],
 )
-def test_loop_without_an_optimizer_is_stopped_once_it_changes_its_weights(differentiate, rate, check, tmp_path):
+def test_loop_without_an_optimizer_overwrites_nothing(steps, differentiate, ending, is_stopped, check, tmp_path):
+    (tmp_path / "model.npy").write_text("last week's")
     with pytest.raises(CheckFailed) as failure:
-        check(PYTHON, "-c", OWN_UPDATES.format(differentiate=differentiate, rate=rate))
+        check(PYTHON, "-c", OWN_UPDATES.format(steps=steps, differentiate=differentiate, ending=ending))
     assert (failure.value.code, failure.value.may_be_own) == (3, False)
-    assert (tmp_path / "ended").exists() == (not rate)
+    assert {path.name for path in tmp_path.iterdir()} == ({"model.npy"} if is_stopped else {"model.npy", "ended"})
+    assert (tmp_path / "model.npy").read_text() == "last week's"
 
 
 @starts_processes

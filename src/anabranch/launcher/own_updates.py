@@ -1,20 +1,26 @@
-"""The watch for a checked loop that updates its weights without an optimizer of torch, which no step hook would see."""
+"""The watch for a checked loop that updates its weights without an optimizer of torch, which no step hook would see.
 
+A few such updates may only prepare the real training. So the loop is stopped when it lasts, or is about to save.
+"""
+
+import os
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import wraps
 from itertools import islice
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from anabranch.utils.hosted_site import process
+from anabranch.utils.hosted_site import HostedSite, process
 
 _WATCHED_TENSORS = 4
-_PARAMETER_CHANGES = 2
-_TENSOR_CHANGES = 200  # A search for an adversarial input changes that for a while, and trains nothing.
+_MAX_CHANGES = 200
+_MAX_SECONDS = 60.0
 
 
 class _Seen(NamedTuple):
@@ -25,15 +31,21 @@ class _Seen(NamedTuple):
 
 
 def watch_updates(on_training: Callable[[], None]) -> None:
-    """Call `on_training` if weights keep changing between backward passes while the process is no site."""
+    """Call `on_training` if weights change between backward passes outside a site, and that lasts or gets saved."""
     seen = WeakIdKeyDictionary()
+    first_changes = list[float]()  # the time of the first, once there has been one
 
     def review(loss: object) -> None:
         for leaf in islice(_iter_leaves(loss), _WATCHED_TENSORS):
             norm = float(torch.linalg.vector_norm(leaf.detach().to_dense(), 1))
             earlier = seen.get(leaf, _Seen(norm))  # type: ignore[no-untyped-call]
-            seen[leaf] = now = _Seen(norm, earlier.changes + int(norm != earlier.norm))
-            if now.changes >= (_PARAMETER_CHANGES if isinstance(leaf, nn.Parameter) else _TENSOR_CHANGES):
+            seen[leaf] = _Seen(norm, earlier.changes + int(norm != earlier.norm))
+            if norm == earlier.norm:
+                continue
+            if not first_changes:
+                first_changes.append(time.monotonic())
+                _watch_saving(on_training)
+            if earlier.changes >= _MAX_CHANGES or time.monotonic() - first_changes[0] > _MAX_SECONDS:
                 on_training()
 
     def wrap(differentiate: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,6 +59,32 @@ def watch_updates(on_training: Callable[[], None]) -> None:
 
     torch.autograd.backward = wrap(torch.autograd.backward)
     torch.autograd.grad = wrap(torch.autograd.grad)
+
+
+def _watch_saving(on_save: Callable[[], None]) -> None:
+    """Call `on_save` before a process that is no site saves tensors in its working folder, or destroys a file."""
+    import safetensors.torch
+
+    from anabranch.integrations.checking.files import protect_files
+
+    def stop_unless_site(*_: object) -> None:
+        if not process.is_site:
+            on_save()
+
+    def wrap(save: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(save)
+        def check_and_save(*args: Any, **keywords: Any) -> Any:
+            target = [*args, *keywords.values()][1]
+            path = Path(target).resolve() if isinstance(target, str | os.PathLike) else None
+            if path and (path.is_relative_to(Path.cwd().resolve()) or path.exists()):
+                stop_unless_site()
+            return save(*args, **keywords)
+
+        return check_and_save
+
+    torch.save = wrap(torch.save)
+    safetensors.torch.serialize_file = wrap(safetensors.torch.serialize_file)  # type: ignore[attr-defined]
+    protect_files(process.began, Path(HostedSite.read().receipts), stop_unless_site)
 
 
 def _iter_leaves(loss: object) -> Iterator[Tensor]:
