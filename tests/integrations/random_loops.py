@@ -33,7 +33,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import anabranch
-from anabranch.integrations.feed import measured
+from anabranch.integrations.feed import notes
 from anabranch.launcher.check import run_check
 from anabranch.utils.measurements import Measurements
 from anabranch.utils.notices import Notice
@@ -248,7 +248,7 @@ def check_loss(seed, folder, *, is_checked):
         assert report.verdict == "same", report
         known = chain([Measurements.parse(report.measurements)], known)  # Only the first site gets it.
     with (
-        mock.patch.object(measured, "read_checked", side_effect=known),
+        mock.patch.object(notes, "read_checked", side_effect=known),
         warnings.catch_warnings(record=True, action="ignore") as notices,
     ):
         warnings.simplefilter("always", Notice)

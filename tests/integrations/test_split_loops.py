@@ -17,8 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, We
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.feed.job_order import JobOrder
-from anabranch.integrations.feed.part_loader import PartLoader
+from anabranch.integrations.feed.part_loader import JobOrder, PartLoader
 from anabranch.integrations.feed.recipe import propose_recipe
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.sites import SiteProcesses

@@ -6,7 +6,7 @@ other private names that Anabranch needs.
 
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 import torch
@@ -43,6 +43,12 @@ def unscale_gradients(scaler: Any, optimizer: Optimizer, *, allow_float16: bool)
         )
         state["stage"] = OptState.UNSCALED
     return any(flag.item() for flag in state["found_inf_per_device"].values())
+
+
+def is_unscaled(scaler: Any, optimizers: Iterable[Optimizer]) -> bool:
+    """Return whether `scaler` has unscaled the present gradients of any of the `optimizers`."""
+    states = scaler._per_optimizer_states
+    return any(id(each) in states and states[id(each)]["stage"] is OptState.UNSCALED for each in optimizers)
 
 
 def report_overflow(scaler: Any, optimizer: Optimizer, *, overflow: bool = True) -> None:
@@ -180,6 +186,7 @@ def find_averaged_model(callback: object) -> nn.Module | None:
 
 # Lightning's loops have no hooks by which a site could skip steps, change the loaders or share its metrics.
 
+BEFORE_FIRST_PASS = "_load_combined_loader_states"
 END_VALIDATION = "_on_evaluation_epoch_end"
 IS_VALIDATION_DUE = "_should_check_val_fx"
 SKIPS_SAVING = "_should_skip_saving_checkpoint"

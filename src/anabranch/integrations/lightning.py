@@ -20,9 +20,11 @@ from anabranch.integrations.frameworks.attachment import (
 from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter
 from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
+from anabranch.integrations.frameworks.lightning.split import FirstPass
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
 from anabranch.integrations.spread.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
@@ -73,15 +75,17 @@ class SpreadCallback(Callback):
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self._loaded: list[Tensor] | None = None  # None unless the trainer resumes
+        self._first_pass: FirstPass | None = None
         self.replica: Spread | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the callback's attributes for pickling or copying, without its communicator and hooks."""
-        return vars(self) | {"_attachment": None, "replica": None}
+        return vars(self) | {"_attachment": None, "_first_pass": None, "replica": None}
 
     def setup(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         """Reject Lightning strategies that do not keep the full model on every rank."""
         self._loaded = None
+        self._first_pass = FirstPass(trainer) if is_hosted() and trainer.state.fn == "fit" else None
         strategy = trainer.strategy
         supported = find_classes("strategies.DDPStrategy", "strategies.SingleDeviceStrategy")
         if isinstance(strategy, find_classes("strategies.DeepSpeedStrategy")) or not isinstance(strategy, supported):
@@ -103,7 +107,7 @@ class SpreadCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
         """Attach the distributed strategy to the optimizers, and restore its state when resuming from a checkpoint."""
-        adapter = LightningAdapter(trainer, module, self._loaded)
+        adapter = LightningAdapter(trainer, module, self._loaded, self._first_pass)
         self._loaded = None
         self._attachment = attach(adapter, self._settings)
         self.replica = self._attachment.replica

@@ -15,6 +15,7 @@ from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_la
 from anabranch.utils.check_report import TOO_FEW_STEPS, CheckReport, Progress
 from anabranch.utils.fingerprint import Fingerprint
 from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.measurements import Measurements
 
 _NO_INPUT = "EOF when reading a line"
 _REMEDIES = {
@@ -55,7 +56,7 @@ def run_check(
     """Run the command `words` for a few steps, and return what it has found. Its output is shown only if it fails.
 
     It runs in `folder`, and `settings` are further fields of its `HostedSite`. A command that fails while the check
-    lines up its random numbers runs again without that.
+    lines up its random numbers runs again without that, and a loop that cannot take whole microbatches without those.
     """
     signals = Signals()
     with ExitStack() as undo:
@@ -90,19 +91,24 @@ def run_check(
         if signals.received:
             raise CheckFailed(128 + signals.received[0], is_stopped=True)
         progress = Progress.read(hosted)
-        if code and progress.is_aligning:
+        changes: dict[str, Any] = {}
+        if hosted.has_receipt("counts batches"):
+            changes = {"measurements": Measurements(counts_batches=True).text}
+        elif code and progress.is_aligning and not hosted.has_receipt("refused"):
             say("The program has failed while the check lined up its random numbers. It runs again without that.")
+            changes = {"aligns_noise": False}
+        if changes:
             return run_check(
                 words,
                 times_steps=times_steps,
                 allows_other_steps=allows_other_steps,
                 environment=environment,
                 folder=folder,
-                settings={**(settings or {}), "aligns_noise": False},
+                settings={**(settings or {}), **changes},
             )
-        if report and not (code and progress.part):
-            return _add_variables(report, hosted.list_read_variables())
         is_refused = hosted.has_receipt("refused")
+        if report and not (is_refused or (code and progress.part)):
+            return _add_variables(report, hosted.list_read_variables())
         if code == 0 and hosted.has_receipt("joined") and not is_refused:
             return TOO_FEW_STEPS
         last_line = "".join(read_last_lines(log, 1))
@@ -135,5 +141,6 @@ def _describe_part(examples: int, batch: int) -> str:
     return (
         f"The program has computed a whole batch, and has failed when it got a part of a batch, as a site would: "
         f"{examples:,} of its {batch:,} examples. Let it work for any number, with len(x) in place of a fixed batch "
-        "size. Or let each site add a whole batch of its own, with host --no-split-batches."
+        "size. If it needs an even number, pass multiple_of=2 to replica.prepare, and each share is a multiple of "
+        "that. Or let each site add a whole batch of its own, with host --no-split-batches."
     )

@@ -9,6 +9,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
+from anabranch.launcher import loops
 from anabranch.launcher.lines import append_to_log, say
 from anabranch.utils.hosted_site import NOT_JOINED, HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
@@ -29,6 +30,7 @@ def patch_module(module: ModuleType) -> None:
     hosted = HostedSite.read()
     _route_messages()
     if module.__name__ == "torch":
+        loops.patch_torch(module)
         if hosted.check:
             _note_new_folders()
         if not hosted.allows_other_steps:
@@ -42,7 +44,11 @@ def patch_module(module: ModuleType) -> None:
         return
     from anabranch.launcher import trainers
 
-    if module.__name__ == "transformers.trainer":
+    if module.__name__ == "safetensors.torch":
+        loops.patch_safetensors(module)
+    elif module.__name__ == "accelerate.accelerator":
+        loops.patch_accelerator(module)
+    elif module.__name__ == "transformers.trainer":
         trainers.patch_trainer(module, hosted, refuse)
     elif module.__name__ == "transformers.training_args":
         trainers.patch_training_arguments(module, hosted)

@@ -9,11 +9,12 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
+from anabranch.launcher import unfreezing
 from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.status import announce
 
@@ -53,6 +54,8 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
         if hosted.check:
             self.args.output_dir = hosted.move_output(self.args.output_dir)
             self.args.eval_on_start = False
+            moments = partial(unfreezing.iter_trainer_moments, self)
+            process.end_check = partial(_refuse_unfreezing, refuse, self.model, lambda: [self.optimizer], moments)
             setattr(self, LOG_SAVE_EVALUATE, lambda *_, **__: None)
             return train(self, None, trial, *args, **rest)
         checkpoint = resume_from_checkpoint or _find_checkpoint(
@@ -97,6 +100,10 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         finders = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
         if any(isinstance(each, finders) for each in self.callbacks):
             refuse(_SEARCH.format("Lightning's Tuner"))
+        for each in self.callbacks:
+            epoch = each.unfreeze_backbone_at_epoch if isinstance(each, package.callbacks.BackboneFinetuning) else -1
+            if 0 <= epoch < (self.max_epochs or 0):
+                refuse(unfreezing.describe_unfreezing(each, f"in epoch {epoch}"))
         call = signature.bind(self, *args, **keywords)
         own_checkpoint = call.arguments.get("ckpt_path")
         if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
@@ -105,6 +112,9 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         if hosted.check:
             _silence_lightning(self, package, hosted)
             call.arguments["ckpt_path"] = None
+            moments = partial(unfreezing.iter_lightning_moments, self, self.max_epochs)
+            module = call.arguments["model"]
+            process.end_check = partial(_refuse_unfreezing, refuse, module, lambda: self.optimizers, moments)
         else:
             call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, processes, Path.is_file)
         return fit(*call.args, **call.kwargs)
@@ -117,9 +127,16 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosted)
 
 
+def _refuse_unfreezing(
+    refuse: Refuse, module: Any, optimizers: Callable[[], Any], iter_moments: Callable[[int], Any], steps: int
+) -> None:
+    if problem := unfreezing.find_unfreezing(module, optimizers, iter_moments(steps)):
+        refuse(problem)
+
+
 def _silence_lightning(trainer: Any, package: ModuleType, hosted: HostedSite) -> None:
     """Keep a checked `trainer` from validating, logging and saving, and its `batch_idx` within an epoch."""
-    from anabranch.integrations.feed.samplers import find_length
+    from anabranch.integrations.feed.loaders import find_length
 
     class Logger(package.loggers.logger.DummyLogger):  # type: ignore[name-defined,misc]
         save_dir = hosted.move_output("logs")

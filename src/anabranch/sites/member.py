@@ -645,6 +645,24 @@ class Membership:
         ask = partial(self.protocol.polling.agree_on_recipe, own, is_settled=is_settled)
         return list(self._ask_in_first_process(ask))
 
+    def become_writer(self) -> None:
+        """Let the other sites wait for this one's notes."""
+        self.protocol.client.update_status(writes_notes=True)
+
+    def agree_on_note(self, topic: str, own: str) -> str:
+        """Return the job's note on `topic`, as `Polling.agree_on_note` does."""
+        return str(self._ask_in_first_process(partial(self.protocol.polling.agree_on_note, topic, own)))
+
+    def post_note(self, topic: str, text: str) -> None:
+        """Call `Polling.post_note` in the first process."""
+        if self.processes.rank == 0:
+            self.protocol.polling.post_note(topic, text)
+
+    def list_notes(self) -> dict[str, str]:
+        """Return the job's notes by their topics. Collective."""
+        notes = {topic: note.text for topic, note in (self.job or Job()).notes.items()}
+        return dict(json.loads(self.processes.broadcast_text(json.dumps(notes)))) if self.processes.size > 1 else notes
+
     def publish_measurements(self, text: str) -> None:
         """Publish the `text` of what this site knows of its loop."""
         if self.processes.rank == 0:

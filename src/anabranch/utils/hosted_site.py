@@ -3,17 +3,17 @@
 import json
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused", "checked", "lacks seeds"]
+Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches"]
 
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
@@ -156,6 +156,21 @@ class HostedSite:
         return Path(self.folder, f"{name}-{process.job_number}.json")
 
 
+class ClipCall(NamedTuple):
+    """A loop's request to clip the gradients of some `parameters` at a `limit`.
+
+    Attributes:
+        run: Function that clips them at any limit, and returns what the loop's own call would.
+        scaler: The loop's `GradScaler`, if it has one and the call `knows_scaler`.
+    """
+
+    run: Callable[[float], Any]
+    parameters: Sequence[Any]
+    limit: float
+    scaler: Any = None
+    knows_scaler: bool = False
+
+
 @dataclass
 class _Process:
     """The state of a hosted process.
@@ -171,6 +186,9 @@ class _Process:
         own_strategy: The strategy that a checked script has named, if any.
         own_compress: The codec that it has named, if any.
         began: The time at which it has loaded Anabranch.
+        on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
+        on_save: Function that gets what such a script saves in a file, from then on.
+        end_check: Function that a check calls last, with the steps of the training. It may refuse the job.
     """
 
     job_number: int = 1
@@ -183,6 +201,9 @@ class _Process:
     own_strategy: str = ""
     own_compress: str = ""
     began: float = field(default_factory=time.time)
+    on_clip: Callable[[ClipCall], Any] | None = None
+    on_save: Callable[[object], None] | None = None
+    end_check: Callable[[int], None] | None = None
 
     @property
     def is_site(self) -> bool:

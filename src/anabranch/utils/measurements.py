@@ -41,6 +41,8 @@ class Measurements:
         scale: The behavior of a Trainer's loss, if it was needed.
         trainer: The release and the settings of the Trainer that has shown that.
         optimizers: The groups of each optimizer as `describe_scalings` has them, by its class.
+        counts_batches: Whether a loop with Accelerate's accumulation needs every batch of its loader.
+        clips_last: Whether a loop clips only after the last backward pass of a step, and needs no scaler for that.
     """
 
     is_checked: bool = False
@@ -49,6 +51,8 @@ class Measurements:
     scale: LossScale | None = None
     trainer: str = ""
     optimizers: dict[str, str] = field(default_factory=dict)
+    counts_batches: bool = False
+    clips_last: bool = False
 
     @property
     def text(self) -> str:
@@ -75,6 +79,8 @@ class Measurements:
                 LossScale(Counting(scale[0]), scale[1] is True, scale[2] is True) if scale else None,
                 str(content["trainer"]),
                 {name: str(groups) for name, groups in content["optimizers"].items()},
+                content.get("counts_batches") is True,
+                content.get("clips_last") is True,
             )
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             return cls()

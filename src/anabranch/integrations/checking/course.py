@@ -289,7 +289,12 @@ class Course:
 
     def end(self) -> NoReturn:
         """End the check with the findings so far."""
-        end_check(self._make_report())
+        report = self._make_report()
+        if (last_act := process.end_check) is not None:
+            process.end_check = None
+            self._tell(Progress("calling the hooks of later epochs"))
+            last_act(self.job.steps)
+        end_check(report)
 
 
 def _isolate_length(evaluation: Evaluation) -> Comparison:
@@ -308,6 +313,12 @@ def end_check(report: CheckReport) -> NoReturn:
         hosted.leave_receipt("checked")
     time.sleep(_ENDING_SECONDS)
     os._exit(1)
+
+
+def end_for_counted_batches() -> NoReturn:
+    """End the check of a loop that needs every batch of its loader, and have it run again with those."""
+    HostedSite.read().leave_receipt("counts batches")
+    end_check(CheckReport("unchecked"))
 
 
 def end_for_added_batches() -> NoReturn:

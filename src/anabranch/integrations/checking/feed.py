@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from anabranch.integrations.checking.course import Course
+from anabranch.integrations.checking.course import Course, end_for_counted_batches
 from anabranch.integrations.checking.files import protect_files
-from anabranch.integrations.checking.findings import explain_loop, explain_trainer
+from anabranch.integrations.checking.findings import explain_loop, explain_microbatches, explain_trainer
 from anabranch.integrations.checking.noise import NoiseAligner
 from anabranch.integrations.checking.patches import replace_saving, stop_schedulers, watch_losses, without_dropout
 from anabranch.integrations.checking.requests import Gradient, Outcome, Request, Steps
@@ -32,6 +32,8 @@ from anabranch.integrations.feed.cutting import Microbatch, StepPart, WholeBatch
 from anabranch.integrations.feed.loop_reading import UNREAD
 from anabranch.integrations.feed.part_check import RULES
 from anabranch.integrations.feed.part_loader import PartLoader
+from anabranch.integrations.feed.recipe import Recipe
+from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
@@ -111,6 +113,7 @@ class CheckedFeed(SplitFeed):
         self._began = time.perf_counter()
         self._ended = 0.0  # the time at which a pass has ended after the present request's step
         self._steps_left = job.steps
+        self._clips_last: bool | None = None  # until the loop has clipped
         for optimizer in optimizers if len(optimizers) > 1 else ():  # The next gradient must not see this update.
             optimizer.register_step_post_hook(lambda *_: self._restore_weights())
 
@@ -130,6 +133,21 @@ class CheckedFeed(SplitFeed):
             replace_saving(self._end_if_known)
             protect_files(process.began, Path(HostedSite.read().receipts), self._end_before_loss)
         return loader
+
+    def _keeps_order(self, source: ExampleSource, recipe: Recipe) -> bool:  # noqa: ARG002
+        return False  # Other sites must repeat the fingerprint, whatever their generators have drawn so far.
+
+    def _find_known_parts(self) -> Parts:
+        return Parts.EVEN  # The comparisons show whether that holds.
+
+    def _report_fault(self, fault: str) -> None:
+        if self._microbatches and not self._microbatches.is_proven:
+            end_for_counted_batches()
+        super()._report_fault(fault)
+
+    def note_clipping(self, *, is_early: bool, needs_scaler: bool) -> None:
+        super().note_clipping(is_early=is_early, needs_scaler=needs_scaler)
+        self._clips_last = self._clips_last is not False and not (is_early or needs_scaler)
 
     def _end_if_known(self) -> None:
         if self.course.has_verdict and not self.course.comparer.is_trying:
@@ -164,7 +182,7 @@ class CheckedFeed(SplitFeed):
         """Return the number of the batch that `loader` is about to yield, and whether it is compared."""
         if threading.current_thread() is not self._thread:
             self.course.give_up("The loop reads its batches in another thread.", "Check it without that prefetching.")
-        self.course.is_reshuffled |= loader.order.is_reshuffled
+        self.course.is_reshuffled |= loader.order.source.is_disturbed
         self._aligner.end_piece()
         if self._steps:
             self._follow_course()
@@ -348,6 +366,9 @@ class CheckedFeed(SplitFeed):
 
     def _measure(self, rule: Parts, has_doubt: bool) -> Measurements:
         known = replace(self.measured.known, is_checked=True, parts=self.share.parts, optimizers=self._scalings)
+        known = replace(known, clips_last=bool(self._clips_last))
+        if self._microbatches and has_doubt:
+            return replace(known, parts=Parts.DIFFERENT)
         if not self._losses or (has_doubt and rule is Parts.UNKNOWN):
             return known
         if rule is Parts.UNKNOWN:  # Another site's part might be read otherwise.
@@ -355,6 +376,8 @@ class CheckedFeed(SplitFeed):
         return replace(known, parts=rule, losses=tuple(sorted(self._losses.reader.seen)))
 
     def _explain(self, comparison: Comparison) -> tuple[str, str]:
+        if self._microbatches:
+            return explain_microbatches(self.course.warnings[self.course.comparer.rule])
         if self.first:
             return explain_trainer(comparison, is_cut=self.course.is_cut)
         return explain_loop(comparison, self.course.warnings[self.course.comparer.rule], self._declared)

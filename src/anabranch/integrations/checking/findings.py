@@ -46,8 +46,7 @@ def explain_loop(comparison: Comparison, warnings: Sequence[str], declared: str 
     `declared` is its `loss_reduction`, if it has named one.
     """
     if warnings:
-        cause, _, remedy = warnings[0].rpartition(". ")
-        return f"{cause}.", remedy
+        return _split_warning(warnings[0])
     if comparison.is_scaled and declared == "sum":
         return (
             "It mainly has another length, so the loss is not the sum that the script has declared. It may be a mean, "
@@ -63,6 +62,22 @@ def explain_loop(comparison: Comparison, warnings: Sequence[str], declared: str 
         "If it is divided by a count, pass that to replica.average_gradients(tokens=n) before the step. If it compares "
         f"examples, {_ADD}"
     )
+
+
+def explain_microbatches(warnings: Sequence[str]) -> tuple[str, str]:
+    """Like `explain_loop`, for a loop whose sites take whole microbatches."""
+    if warnings:
+        return _split_warning(warnings[0])
+    return (
+        "The sites take whole microbatches, so the loop probably changes its gradients before the step, or carries "
+        "something from one microbatch to the next.",
+        f"Call replica.average_gradients() before any such change. Or {_ADD}",
+    )
+
+
+def _split_warning(warning: str) -> tuple[str, str]:
+    cause, _, remedy = warning.rpartition(". ")
+    return f"{cause}.", remedy
 
 
 def explain_trainer(comparison: Comparison, *, is_cut: bool) -> tuple[str, str]:

@@ -1,32 +1,27 @@
 """The digests of a program's data and the sketches of its tensors, of which its `Fingerprint` consists."""
 
 import copy
-import os
-import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice
-from numbers import Integral, Real
-from pathlib import Path
+from numbers import Integral
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.integrations.feed.job_order import JobOrder
-from anabranch.integrations.feed.samplers import find_length
+from anabranch.integrations.feed.digests import SAMPLED_VALUES, iter_leaves
+from anabranch.integrations.feed.loaders import find_length
+from anabranch.integrations.feed.part_loader import JobOrder
 from anabranch.seeding import private_generators
 from anabranch.utils.fingerprint import Digest, Fingerprint, measure_change
 
 _SKETCH_LENGTH = 256
-_SKETCHED_VALUES = 4096  # of each tensor in the data
 _EXAMPLES = 64
 _READY_BATCHES = 4  # in their place, if each item is a whole batch
 _BATCHES = 2
 _REPEATED = 1e-4
-_MAX_PATH = 1000
 
 
 def sketch(values: Tensor) -> list[float]:
@@ -76,43 +71,14 @@ def _digest_twice(load: Callable[[], object]) -> Digest:
 def _digest(data: object) -> tuple[int, list[float]]:
     checksum = 0
     samples = [torch.zeros(0, device="cpu")]
-    for leaf in _iter_leaves(data):
+    for leaf in iter_leaves(data):
         if isinstance(leaf, bytes):
             checksum = zlib.crc32(leaf, checksum)
             continue
         checksum = zlib.crc32(repr(tuple(leaf.shape)).encode(), checksum)
         if leaf.is_floating_point() or leaf.dtype == torch.uint8:  # Those may be the pixels of a decoded image.
-            stride = (leaf.numel() // _SKETCHED_VALUES) | 1
-            samples.append(leaf.flatten()[::stride].float().nan_to_num(0.0, 0.0, 0.0))
+            stride = (leaf.numel() // SAMPLED_VALUES) | 1
+            samples.append(leaf.flatten()[::stride].cpu().float().nan_to_num(0.0, 0.0, 0.0))
         else:
-            checksum = zlib.crc32(leaf.long().numpy().tobytes(), checksum)
+            checksum = zlib.crc32(leaf.cpu().long().numpy().tobytes(), checksum)
     return checksum, sketch(torch.cat(samples))
-
-
-def _shorten_path(text: str) -> str:
-    """Return `text`, but if that is the path of a file or a folder, without what differs between machines."""
-    if len(text) > _MAX_PATH or not re.search(r"[/\\]", text) or not os.path.exists(text):  # noqa: PTH110 - it never raises
-        return text
-    path = Path(text).absolute()
-    return path.relative_to(Path.cwd()).as_posix() if path.is_relative_to(Path.cwd()) else path.name
-
-
-def _iter_leaves(value: Any) -> Iterator[bytes | Tensor]:
-    """Yield the texts and the arrays in `value`. Objects of other kinds count as nothing."""
-    if isinstance(value, str):
-        yield _shorten_path(value).encode(errors="replace")
-    elif isinstance(value, bytes | Integral):
-        yield value if isinstance(value, bytes) else str(int(value)).encode()
-    elif isinstance(value, Mapping):
-        yield from _iter_leaves([value[key] for key in sorted(value, key=str)])
-    elif isinstance(value, Sequence):
-        for item in islice(value, _SKETCHED_VALUES):
-            yield from _iter_leaves(item)
-    elif isinstance(value, Tensor):
-        if value.layout == torch.strided and not (value.is_nested or value.is_quantized):
-            yield value.detach().real.cpu()
-    elif isinstance(value, Real | np.ndarray) or hasattr(value, "__array_interface__"):
-        array = np.asarray(value)
-        is_numeric = array.dtype.kind in "biuf"
-        kind = np.int64 if array.dtype.kind in "biu" and array.dtype != np.uint8 else np.float64
-        yield from [torch.from_numpy(array.astype(kind))] if is_numeric else _iter_leaves(array.astype(str).tolist())

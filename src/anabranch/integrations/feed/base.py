@@ -4,29 +4,75 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from anabranch.errors import UsageError
-from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
+    from anabranch.integrations.feed.own_order import Shuffler
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 
-class Order(Protocol):
+class Order(ABC):
     """The batches that a process reads from one loader. A pass has `length` of them, or 0 if that is not known."""
 
     length: int
 
+    @abstractmethod
     def iter_batches(self, turn: int, skipped: int) -> Iterator[Any]:
         """Yield endless passes from that with the number `turn`, without the first `skipped` batches."""
 
-    def report(self) -> None:
+    def count_batches(self, steps: int, pace: float) -> int:
+        """Return the batches that a loop has drawn after that many `steps`, with usually `pace` in each."""
+        return round(steps * pace)
+
+    def count_loader_batches(self, length: int) -> int:
+        """Return the length that the script's loader would have for a pass of that `length`."""
+        return length
+
+    def report(self) -> None:  # noqa: B027
         """Tell the user if the order is not what the loop may expect."""
 
-    def close(self) -> None:
+    def leave_epochs_to_script(self) -> None:  # noqa: B027
+        """Note that the loop has epochs, and so would itself tell a sampler their numbers."""
+
+    def set_epoch(self, epoch: int) -> None:  # noqa: B027
+        """Note that the loop has called this method of its loader."""
+
+    def end_pass(self) -> None:  # noqa: B027
+        """Note that the loop has reached the end of a pass."""
+
+    def repeat_pass(self) -> None:  # noqa: B027
+        """Note that the loop has only looked at the present pass, and begins it again."""
+
+    def close(self) -> None:  # noqa: B027
         """Leave the loader as it was."""
+
+
+class OrderWishes(NamedTuple):
+    """The options of a loop for one loader.
+
+    Attributes:
+        keep_order: Whether a worker with batches of its own keeps the loader's order.
+        permutes_batches: Whether it otherwise takes the batches of a sampler without a seed in a random order.
+        multiple_of: The number of which a site's part of a split batch must be a multiple.
+    """
+
+    keep_order: bool = False
+    permutes_batches: bool = False
+    multiple_of: int = 1
+
+
+class StepBatches(NamedTuple):
+    """An `Order`'s batch that is a whole step. The loop gets its `microbatches` one by one."""
+
+    microbatches: Iterator[Any]
+
+
+def iter_for_loop(batch: object) -> Iterator[Any]:
+    """Return what a loop gets for a `batch` of an `Order`."""
+    return batch.microbatches if isinstance(batch, StepBatches) else iter([batch])
 
 
 class ItemCounter(Protocol):
@@ -54,18 +100,13 @@ class Feed(ABC):
         self._has_tokens = False  # whether the loop has named those of its present step
 
     @abstractmethod
-    def open_order(
-        self, loader: Any, seed: int, number: int = 0, *, keep_order: bool = False, permutes_batches: bool = False
-    ) -> Order:
-        """Return the batches of `loader` for a user's own loop, in which it has that `number`.
-
-        The other arguments are those of `BatchOrder`. They do not apply to the order of a job that splits its batches.
-        """
+    def open_order(self, loader: Any, seed: int, wishes: OrderWishes, number: int = 0) -> Order:
+        """Return the batches of `loader` for a user's own loop, with the job's `seed`. It has that `number` there."""
 
     @abstractmethod
     def make_shufflers(
         self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
-    ) -> list[Shuffler]:
+    ) -> "list[Shuffler]":
         """Note a trainer's `loaders`. If it `reorders`, return what gives them their own order until `undo` closes."""
 
     @abstractmethod

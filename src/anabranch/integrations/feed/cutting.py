@@ -9,7 +9,16 @@ and the gradient G_p. If the site has M pieces in all its processes, with F = Σ
 The trainer and DDP take the mean over the M pieces, which is (1/F) Σ f_p G_p. The job then weights each site by its F,
 and so gets G if the loss is a mean over examples. `weighing.py` corrects the weights for other losses.
 
-A user's own loop gets one piece of each batch, so the whole batch stands for the one microbatch of these formulas.
+For example, two sites divide K = 4 microbatches of 8 examples as 20 and 12:
+
+    site   examples of its pieces   f_p           F     M   w_p
+    east   8, 8, 4                  1, 1, 0.5     2.5   3   1.2, 1.2, 0.6
+    west   4, 8                     0.5, 1        1.5   2   0.67, 1.33
+
+East's mean is 0.4 G_1 + 0.4 G_2 + 0.2 G_3a, and the job weights it by 2.5 / 4. So G_1 and G_2 get 1/4 each, and the
+first half of the third microbatch 1/8. West adds the other half and G_4.
+
+Without Accelerate's accumulation, a user's own loop gets one piece of each batch, which stands for the one microbatch.
 
 A loss that the Trainer divides by the tokens of its process or site is a sum, so only the processes need weights.
 """
@@ -220,7 +229,9 @@ def _take_runs(
 def _cut_runs(runs: list[_Run], recipe: Recipe, capacity: Capacity, *, may_cut: bool) -> list[_Run]:
     """Return pieces of the `runs` that fit in a forward pass, and equally many for each process. Some may be empty."""
     step = _PAIR if capacity.is_dealt and capacity.microbatch % _PAIR == 0 else 1
-    if capacity.gpus > 1:
+    if recipe.group > 1:
+        step = recipe.group
+    elif capacity.gpus > 1:
         step = capacity.gpus
         runs = [piece for run in runs for piece in _separate_rest(run, capacity)]
     limit = math.inf if capacity.has_own_batches else max(step, capacity.microbatch - capacity.microbatch % step)
@@ -230,7 +241,7 @@ def _cut_runs(runs: list[_Run], recipe: Recipe, capacity: Capacity, *, may_cut: 
     pieces = []
     for run, count in zip(runs, counts, strict=True):
         steps = math.ceil(len(run.positions) / step)
-        size = step if steps >= count and recipe.group == 1 else 1
+        size = step if steps >= count else 1
         ends = (size * (math.ceil(len(run.positions) / size) * number // count) for number in range(count + 1))
         pieces += [run._replace(positions=run.positions[start:stop]) for start, stop in pairwise(ends)]
     return pieces + [pieces[-1]._replace(positions=[])] * (-len(pieces) % capacity.processes)

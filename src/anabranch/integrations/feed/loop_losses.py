@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from anabranch.integrations.feed.backward_probe import HOOK_TOLERANCE, measuring_hooks
+from anabranch.integrations.feed.backward import HOOK_TOLERANCE, measuring_hooks
 from anabranch.integrations.feed.cutting import StepPart
 from anabranch.integrations.feed.loop_reading import LoopReader, Reading, describe_doubt
 from anabranch.integrations.feed.reduction import Kind, Reduction
@@ -23,7 +23,7 @@ from anabranch.utils.shares import Parts
 from anabranch.utils.torch_compat import compute_norms, to_local
 
 _ROUNDING = 1e-4
-_CLIPPING = (
+CLIPPING = (
     "The loop has changed its gradients after the backward pass, as clipping does. Each site has then only those of "
     "its own part, so the steps differ from one site's. Call replica.average_gradients() before that."
 )
@@ -225,7 +225,7 @@ class LoopLosses:
         if is_checked and change != 1 and math.isclose(change, self._last_change or change, rel_tol=_ROUNDING):
             return True  # The check has seen a factor that stays the same.
         if is_exact and (change != 1 or self._scales_gradients):
-            self._warn(_CLIPPING)
+            self._warn(CLIPPING)
         return False
 
     def _report_doubts(self) -> None:
@@ -243,7 +243,7 @@ class LoopLosses:
         """Take the result of `Feed.note_comparison`. While the exchange compares the gradients, this takes no norms."""
         self._is_compared = is_compared
         if is_changed and self._has_cut_step:
-            self._warn(_CLIPPING)
+            self._warn(CLIPPING)
 
     def _measure_change(self) -> float | None:
         """Return the factor on the gradients' norm since the last backward pass, apart from a `GradScaler`'s."""

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from anabranch.integrations.feed.base import Feed
+from anabranch.integrations.feed.base import Feed, OrderWishes
+from anabranch.integrations.feed.loaders import count_rows, find_length
 from anabranch.integrations.feed.own_order import FIXED_ORDER, BatchOrder, Readers, Shuffler
-from anabranch.integrations.feed.samplers import count_rows, find_length
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:
@@ -30,11 +30,11 @@ class OwnFeed(Feed):
     def counts_items(self) -> bool:
         return bool(self._sites and self._sites.is_exact)
 
-    def open_order(
-        self, loader: Any, seed: int, number: int = 0, *, keep_order: bool = False, permutes_batches: bool = False
-    ) -> BatchOrder:
+    def open_order(self, loader: Any, seed: int, wishes: OrderWishes, number: int = 0) -> BatchOrder:
         self._note_loader(loader)
-        return BatchOrder(loader, self._readers, seed, keep_order=keep_order, permutes_batches=permutes_batches)
+        return BatchOrder(
+            loader, self._readers, seed, keep_order=wishes.keep_order, permutes_batches=wishes.permutes_batches
+        )
 
     def make_shufflers(
         self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool

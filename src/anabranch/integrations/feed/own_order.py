@@ -13,13 +13,14 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import is_shuffled_stream
-from anabranch.integrations.feed.accelerate import unwrap_loader
-from anabranch.integrations.feed.samplers import (
+from anabranch.integrations.feed.base import Order
+from anabranch.integrations.feed.loaders import (
     END_OF_DATA,
     find_length,
     get_loader_options,
     iter_samplers,
     list_seed_names,
+    unwrap_loader,
 )
 from anabranch.seeding import derive_seed, generator
 from anabranch.utils.notices import notice
@@ -119,7 +120,7 @@ class _Rest:
         yield from islice(self.batches, self.skipped, None)
 
 
-class BatchOrder:
+class BatchOrder(Order):
     """The order in which one of the `readers` reads `loader`, given the job's `seed`. Construction is collective.
 
     With `keep_order`, it is the loader's own. With `permutes_batches`, the batches of a sampler that has no seed are
@@ -137,6 +138,8 @@ class BatchOrder:
         self._shuffler = Shuffler(loader, readers, self._undo, seed)
         if keep_order:
             self._undo.close()
+        # The seed of the workers comes first from the same generator, so another would change the order.
+        self._draws_order = keep_order and readers.is_alone and _shuffles_without_seed(loader)
         self._needs_order = not (keep_order or readers.is_alone or self._shuffler.can_shuffle)
         has_list = permutes_batches and _has_indices(loader) and find_length(loader) > 0
         self._permutes = self._needs_order and (
@@ -171,7 +174,8 @@ class BatchOrder:
                 if set_epoch := getattr(owner, "set_epoch", None):
                     set_epoch(turn)
             rest, count = self._arrange(generator(shuffler.derive_seed(turn)), skipped)
-            for batch in _begin_pass(rest, derive_seed(shuffler.derive_seed(turn), self._readers.process_seed)):
+            workers_seed = derive_seed(shuffler.derive_seed(turn), self._readers.process_seed)
+            for batch in rest if self._draws_order else _begin_pass(rest, workers_seed):
                 count += 1
                 if count > skipped:
                     yield batch
@@ -221,6 +225,10 @@ def _begin_pass(loader: Iterable[Any], seed: int) -> Iterator[Any]:
         return chain(list(islice(batches, 1)), batches)
     finally:
         source.generator = original
+
+
+def _shuffles_without_seed(loader: Any) -> bool:
+    return any(list_seed_names(sampler) == ["generator"] for sampler in iter_samplers(loader))
 
 
 def _has_indices(loader: Any) -> bool:

@@ -1,18 +1,190 @@
-"""The loader of one process's part of each of the job's batches, which prefetches the following ones."""
+"""The batches that one site would draw alone, and the loader of one process's part of each."""
 
 import copy
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
+from itertools import chain, islice
 from typing import Any
 
+from anabranch.errors import UsageError
 from anabranch.integrations.feed.cutting import Capacity, StepPart, WholeBatch, cut_batch
-from anabranch.integrations.feed.job_order import JobOrder
-from anabranch.integrations.feed.recipe import FirstSite
-from anabranch.seeding import generator
+from anabranch.integrations.feed.digests import hash_value, mark_batch
+from anabranch.integrations.feed.notes import JobNotes
+from anabranch.integrations.feed.recipe import KEEPS_ORDER, SEEDS, FirstSite, Recipe
+from anabranch.integrations.feed.source import ExampleSource
+from anabranch.seeding import derive_seed, generator, have_generators_advanced, private_generators
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
+
+_HASHED_EXAMPLES = 16
+_BATCHES = 1 << 32  # more than any pass has
+
+
+class JobOrder:
+    """The batches of `recipe` from the examples in `source`. A pass takes at most `limit` of its microbatches.
+
+    With the job's `notes`, each pass has the order that `iter(loader)` gives at the first site. Otherwise it follows
+    from the recipe's seed.
+
+    Attributes:
+        topic: The name of this loader in those notes.
+        sets_epochs: Whether the samplers learn the number of each pass, because the script does not tell them.
+        length: The batches in a pass. For a stream, it is 0 until the end has been seen.
+        may_end_short: Whether the last of those may have fewer examples than the others.
+        turn: The number of the present pass.
+        index: That of the present batch in it.
+        is_reshuffled: Whether the order differs from that of the loader alone, as far as the drawn batches show.
+    """
+
+    def __init__(
+        self, source: ExampleSource, recipe: Recipe, limit: int | None = None, notes: JobNotes | None = None
+    ) -> None:
+        self.source = source
+        self.recipe = recipe
+        self.turn = -1
+        self.index = 0
+        self.is_reshuffled = source.is_disturbed or (source.needs_generator and not notes)
+        self.topic = "order"
+        self.sets_epochs = True
+        self._notes = notes
+        self._state = source.make_pass_state()
+        self._repeats = Counter[int]()  # by the number of the pass
+        if source.has_own_batches:
+            self._size = max(1, round(recipe.batch / source.microbatch))
+            self._multiple = 1
+            self._limit = limit
+        else:
+            self._size = recipe.batch
+            self._multiple = recipe.multiple
+            self._limit = limit and limit * source.microbatch
+        items = min(source.length, self._limit or source.length)
+        self.length = math.ceil((items - items % self._multiple) / self._size)
+        is_regular = bool(source.length) and not (source.has_own_batches or source.is_collated)
+        self.may_end_short = not is_regular or items < self.length * self._size
+        self._rest: Iterator[WholeBatch] = iter(())
+        self._drawn = 0
+        self._ahead = dict[int, WholeBatch]()
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the passes have the loader's own order, for which they draw what it would."""
+        return self._notes is not None
+
+    @property
+    def ends_pass(self) -> bool:
+        """Whether the present batch is the last of its pass."""
+        return self.index + 1 == self.length
+
+    def seek(self, turn: int, index: int) -> WholeBatch:
+        """Move to the batch that comes `index` batches after the start of the pass `turn`, and return it."""
+        if self.length:
+            turn += index // self.length
+            index %= self.length
+        if turn != self.turn or index < self.index:
+            self._begin_pass(turn)
+            self._drawn = 0
+            self._ahead = {}
+        self.turn = turn
+        self.index = index
+        self._ahead = {number: batch for number, batch in self._ahead.items() if number >= index}
+        self.peek(index if self.length else index + 1)
+        return self._ahead.get(index) or self.seek(turn, index)  # A stream may have ended before it.
+
+    def peek(self, index: int) -> WholeBatch | None:
+        """Return the present or a later batch of this pass, or None if the pass has ended before that `index`."""
+        while self._drawn <= index and self._drawn != (self.length or None):
+            seed = derive_seed(self.recipe.seed, self.turn, self._drawn)
+            with self._loading(seed):
+                batch = next(self._rest, None)
+                if batch is None and self.length:  # Some samplers only estimate their length.
+                    self._rest = self._iter_pass(self.turn)
+                    batch = next(self._rest, None)
+                if self.source.has_own_order and not (self._drawn or self._notes):
+                    self.is_reshuffled |= have_generators_advanced(seed)
+            if batch is None and (self.length or not self._drawn):
+                raise UsageError("The loader has no batches, or cannot repeat them. Pass a DataLoader with more data.")
+            if batch is None:
+                self.length = self._drawn
+                break
+            if self._drawn >= self.index:
+                self._ahead[self._drawn] = batch
+            self._drawn += 1
+            if self._drawn == self.length and not self.source.is_opaque:
+                self.end_pass()
+        return self._ahead.get(index)
+
+    def end_pass(self) -> None:
+        """Let a pass whose batches have all been drawn reach its end, at which a loader may draw or count something."""
+        if self._notes and 0 < self.length <= self._drawn and not self._limit:
+            with self._state.loading():
+                next(self._rest, None)
+            self._rest = iter(())
+
+    def repeat_pass(self) -> None:
+        """Give the present pass another order, since the loop has only looked at its batches, and begins it again."""
+        if self._notes and self.turn >= 0:
+            self._repeats[self.turn] += 1
+            self._drawn = 0
+            self.turn = -1
+
+    def mark(self) -> tuple[float, float]:
+        """Return the `Arrival.batch_number` and `batch_mark` of the present batch."""
+        samples = [self.source.get_sample(items) for items in self._ahead[self.index]]
+        return self.turn * _BATCHES + self.index + 1, mark_batch(samples)
+
+    def _loading(self, seed: int) -> AbstractContextManager[None]:
+        # The sites' global generators differ, and a sampler or a stream may draw from them.
+        return self._state.loading() if self._notes else private_generators(seed)
+
+    def _begin_pass(self, turn: int) -> None:
+        self.end_pass()
+        if notes := self._notes:
+            self._agree_on_pass(notes, turn)
+        self._rest = self._iter_pass(turn)
+
+    def _agree_on_pass(self, notes: JobNotes, turn: int) -> None:
+        source = self.source
+        label = f"{turn} {self._repeats[turn]}"
+        if not self._is_first(turn):
+            source.start_workers()
+        if saved := notes.take_saved(self.topic):
+            self._state.adopt(saved, with_global=not notes.has_restored_generators, with_epochs=False)
+        if self.recipe.seed != source.seed % SEEDS:
+            source.shift_seeds(self.recipe.seed)
+        source.follow_epoch()
+        if self.sets_epochs:
+            source.set_epoch(turn)
+        text = notes.agree(self.topic, label, self._state.describe)
+        if notes.is_writer and not notes.is_own(self.topic, label):  # It would otherwise repeat an earlier order next.
+            self._state.adopt(text)
+        self._state.begin(text)
+
+    def _is_first(self, turn: int) -> bool:
+        return not (turn or self._repeats[turn])
+
+    def _iter_pass(self, turn: int) -> Iterator[WholeBatch]:
+        source = self.source
+        own_pass = source.iter_own_pass(is_first=self._is_first(turn))
+        items = islice(own_pass if self._notes else source.iter_pass(self.recipe.seed, turn), self._limit)
+        while len(batch := list(islice(items, self._size))) >= self._multiple:
+            yield batch if self.source.has_own_batches else [batch[: len(batch) - len(batch) % self._multiple]]
+
+    def hash_order(self) -> int:
+        """Return a checksum of the length and of the first batch."""
+        return hash_value([self.seek(0, 0), self.source.length])
+
+    def hash_data(self, seed: int = 0) -> int:
+        """Return a checksum of the order and of a few examples, whose random augmentation has that `seed`."""
+        if self.source.is_opaque and self.recipe.checksum & KEEPS_ORDER:  # Reading it could change its batches.
+            return hash_value(self.source.length)
+        if self.source.is_stream:
+            return self.hash_order()
+        indices = list(islice(chain.from_iterable(self.seek(0, 0)), _HASHED_EXAMPLES))
+        return hash_value(self.source.summarize(indices, hash_value, seed), self.hash_order())
 
 
 class _Indices:
@@ -35,6 +207,9 @@ class PartLoader:
         seed: A number that differs between sites, for the seeds of the loader's workers.
         first: The first site, if this is a trainer that keeps its microbatches.
         gpus: The devices of this site's `DataParallel`.
+
+    Attributes:
+        on_batch: Function that is called when the order stands at a batch that is being read.
     """
 
     def __init__(
@@ -53,6 +228,7 @@ class PartLoader:
             source.microbatch, source.has_own_batches, processes.size, processes.rank, first, source.has_own_order, gpus
         )
         self._seed = seed
+        self.on_batch: Callable[[JobOrder], None] = lambda _: None
         self._indices = _Indices()
         self._loader: Iterable[Any] | None = None
         self._loaded: Iterator[Any] = iter(())
@@ -64,6 +240,7 @@ class PartLoader:
         order = self.order
         share = self._share
         part = replace(self._cut(order.seek(turn, index), share), ends_pass=order.ends_pass)
+        self.on_batch(order)
         if order.source.is_stream:
             return part.with_inputs([order.source.collate(each.inputs) for each in part.microbatches])
         cut = (share.positions, share.place, share.is_whole, share.parts.add_up, self.capacity)

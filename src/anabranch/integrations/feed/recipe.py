@@ -13,6 +13,12 @@ SEEDS = 1 << 32
 """The limit of a recipe's seed, and of the checksum of its data."""
 COUNTS_DATA = 1 << 32
 """The bit above that checksum in a job that counts sites with different data by its size. Release 0.6 did not."""
+KEEPS_ORDER = 1 << 33
+"""The bit of a job whose passes begin with the first site's random state, and not with a seed of the job's own."""
+TAKES_MICROBATCHES = 1 << 34
+"""The bit of a user's own loop whose batch is a step of Accelerate's, of which the sites take whole microbatches."""
+MAX_NUMBER = 1 << 35
+"""The limit of all numbers in a recipe."""
 
 
 class Recipe(NamedTuple):
@@ -25,7 +31,7 @@ class Recipe(NamedTuple):
         group: The number of consecutive examples that must stay together.
         least: The fewest groups that the model can train on.
         seed: The seed of the order.
-        checksum: That of the first site's data and order, perhaps with the bit `COUNTS_DATA`.
+        checksum: That of the first site's data and order, with some of the bits above.
     """
 
     batch: int
@@ -62,14 +68,12 @@ def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, acc
     if size * accumulate >= 2 * least * group:
         multiple = size if source.drops_last else 1
         return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % SEEDS)
-    if source.is_collated:
-        problem = "because this is no plain DataLoader, or its batches are already collated. Pass one with a batch_size"
-    elif least * group > 1:
+    if least * group > 1:
         problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
     else:
         problem = (
-            "because each has one example. Only the callbacks for trainers can assign whole microbatches. Use a "
-            "larger batch with less accumulation"
+            "because each has one example. Use a larger batch, or accumulate with a trainer or with Accelerate's "
+            "accumulate(), whose whole microbatches the sites can take"
         )
     raise UsageError(f"The sites cannot divide the batches, {problem}, or {describe_unsplit()}.")
 
@@ -82,9 +86,12 @@ def describe_unsplit() -> str:
 def check_one_microbatch(proposal: Recipe, job: Recipe) -> None:
     """Raise a `UsageError` unless a site with that `proposal` can take any part of the `job`'s batch at once."""
     has_more_processes = proposal.microbatch == job.microbatch and proposal.batch > job.batch
-    if proposal.group != job.group or not (proposal.batch == job.batch or has_more_processes):
+    is_alike = proposal.batch == job.batch
+    if job.checksum & TAKES_MICROBATCHES:
+        is_alike &= proposal.microbatch == job.microbatch
+    if proposal.group != job.group or not (is_alike or has_more_processes):
         raise UsageError(
             f"This site's batches have {proposal.batch:,} examples in all processes, and the job's {job.batch:,}. "
-            "A loop of your own needs the batch size and any accumulation of the first site. Give "
-            "all sites those that the smallest can take, and start that one first."
+            "A loop of your own needs the batch size, and any accumulation and multiple_of, of the first site. "
+            "Give all sites those that the smallest can take, and start that one first."
         )

@@ -11,29 +11,32 @@ from torch import nn
 from torch.optim import Optimizer
 
 from anabranch.errors import UsageError
-from anabranch.integrations.feed import accelerate
+from anabranch.integrations.feed import loaders
 from anabranch.integrations.feed.backward import watching_backward
-from anabranch.integrations.feed.base import Feed, ItemCounter
+from anabranch.integrations.feed.base import Feed, ItemCounter, Order, OrderWishes
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.job_order import JobOrder
-from anabranch.integrations.feed.loop_losses import LoopLosses, measure_gradients
+from anabranch.integrations.feed.loaders import find_length
+from anabranch.integrations.feed.loop_losses import CLIPPING, LoopLosses, measure_gradients
+from anabranch.integrations.feed.loop_order import LoopMicrobatches, SplitOrder, UndividedOrder
 from anabranch.integrations.feed.loop_reading import LoopReader
-from anabranch.integrations.feed.measured import JobMeasurements
+from anabranch.integrations.feed.notes import JobMeasurements, JobNotes
 from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.part_check import PartCheck, Trainee
-from anabranch.integrations.feed.part_loader import PartLoader
+from anabranch.integrations.feed.part_loader import JobOrder, PartLoader
 from anabranch.integrations.feed.recipe import (
     COUNTS_DATA,
+    KEEPS_ORDER,
+    MAX_NUMBER,
     SEEDS,
+    TAKES_MICROBATCHES,
     FirstSite,
     Recipe,
     check_one_microbatch,
     describe_unsplit,
     propose_recipe,
 )
-from anabranch.integrations.feed.samplers import find_length
+from anabranch.integrations.feed.rows import RowSource, open_source
 from anabranch.integrations.feed.source import ExampleSource
-from anabranch.integrations.feed.split_order import SplitOrder
 from anabranch.integrations.feed.weighing import Count, PartWeights
 from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, get_name, make_definition_error
@@ -80,6 +83,7 @@ class SplitFeed(Feed):
         first: The first site of a job of trainers, from then on too.
         weights: The owner of the gradients' weights.
         measured: What the job knows of its training.
+        notes: The random states of its passes, and what else its sites have agreed on.
     """
 
     def __init__(
@@ -100,11 +104,16 @@ class SplitFeed(Feed):
         self._declared = declared
         self._examples = examples
         self._is_weighted = is_weighted
-        self._is_host = is_hosted() and HostedSite.read().is_first
+        hosted = HostedSite.read() if is_hosted() else None
+        self._is_host = bool(hosted and hosted.is_first)
+        self._is_new_hosted = bool(hosted and (hosted.seed is not None or hosted.check))  # A job of 0.7 has no seed.
         self.processes = processes or SiteProcesses()
         self.weights = PartWeights(module, self.processes, self._undo)
         self.measured = JobMeasurements(sites)
-        self._losses: LoopLosses | None = None  # of a user's own loop
+        self.notes = JobNotes(sites, is_first_site=self._is_host or not sites)
+        self._losses: LoopLosses | None = None  # of a user's own loop that gets a part of each batch
+        self._microbatches: LoopMicrobatches | None = None  # of one that gets whole ones
+        self._accumulate = 1  # the microbatches in a step of that
         self._check: PartCheck | None = None  # of a trainer
         self._gpus = 1
         self._dropped = 0
@@ -133,28 +142,95 @@ class SplitFeed(Feed):
 
     # The loaders.
 
-    def open_order(
-        self, loader: Any, seed: int, number: int = 0, *, keep_order: bool = False, permutes_batches: bool = False
-    ) -> SplitOrder:
-        source = ExampleSource(loader, self.processes.size)
-        try:
-            proposal = propose_recipe(source, self._module, self.processes.size, accumulate=1)
-        except UsageError as error:
-            if self.recipe is None:
-                raise
-            # The loop may only evaluate this loader.
-            return SplitOrder(loader, self.open_further(source, number), self._begin_part, error)
+    def open_order(self, loader: Any, seed: int, wishes: OrderWishes, number: int = 0) -> Order:
+        group = wishes.multiple_of
         if self.recipe is not None:
-            return SplitOrder(loader, self.open_further(source, number), self._begin_part)
+            try:
+                source, _ = self._propose_for_loop(loader, self._accumulate, group)
+            except UsageError as error:
+                return UndividedOrder(loader, error)  # The loop may only evaluate this loader.
+            return SplitOrder(loader, self.open_further(source, number), self._begin_part, self._microbatches)
+        self.measured.adopt(is_resumed=bool(self.state.any()))
+        self._accumulate = self._choose_accumulation(loader, group)
+        source, proposal = self._propose_for_loop(loader, self._accumulate, group)
         parts = self.open(source, proposal, has_own_loop=True)
-        self._watch_losses(loader, parts.order.recipe)
+        recipe = parts.order.recipe
+        if recipe.checksum & TAKES_MICROBATCHES:
+            self._watch_microbatches(recipe, may_cut=group == 1)
+        else:
+            self._watch_losses(loader, recipe)
+        self._describe_loop(recipe)
         self._unused_parts = 0
-        return SplitOrder(loader, parts, self._begin_part)
+        return SplitOrder(loader, parts, self._begin_part, self._microbatches)
+
+    def _choose_accumulation(self, loader: Any, group: int) -> int:
+        """Return the number of whole microbatches that the sites divide in a step, or 1 if they cut each."""
+        accumulate = loaders.find_whole_accumulation(loader, find_length(loader))
+        if self.state.any():
+            return accumulate if self._get_stored().checksum & TAKES_MICROBATCHES else 1
+        membership = self._sites.membership if self._sites else None
+        has_limit = bool(membership and membership.get_max_share(membership.settings.site))  # A whole one may not fit.
+        if accumulate == 1 or self.measured.known.counts_batches:
+            return 1
+        if self._is_new_hosted and not has_limit:
+            return accumulate
+        try:  # Other loops get each of their batches if that is possible.
+            propose_recipe(ExampleSource(loader, self.processes.size), self._module, self.processes.size, 1, group)
+        except UsageError:
+            return accumulate
+        return 1
+
+    def _propose_for_loop(self, loader: Any, accumulate: int, group: int) -> tuple[ExampleSource, Recipe]:
+        source = open_source(loader, self.processes.size, accumulate)
+        if accumulate > 1:
+            proposal = propose_recipe(source, self._module, self.processes.size, accumulate)
+            return source, proposal._replace(checksum=TAKES_MICROBATCHES)
+        if source.microbatch % group:
+            raise UsageError(
+                f"multiple_of is {group}, but a batch has {source.microbatch} examples. Pass a divisor of that."
+            )
+        return source, propose_recipe(source, self._module, self.processes.size, 1, group)
+
+    def _describe_loop(self, recipe: Recipe) -> None:
+        if recipe.checksum & TAKES_MICROBATCHES:
+            self._say(
+                "They take whole microbatches, so the loop gets fewer than len(loader) batches. Count its steps by "
+                "accelerator.sync_gradients, and not by the index of the batch."
+            )
+        self._say(
+            "Sums over the loader, such as an epoch's loss or its correct answers, now cover only this site's share. "
+            "replica.mean(value, weight) gives the mean over all sites."
+        )
+        if not is_hosted():
+            self._say("To test whether this loop's parts add up to its batch, run: anabranch check -- COMMAND")
+
+    def _watch_microbatches(self, recipe: Recipe, *, may_cut: bool) -> None:
+        origins = recipe.batch // recipe.microbatch
+        self._microbatches = LoopMicrobatches(self.weights, self._accumulate, origins, self._report_fault)
+        self._microbatches.is_proven = self.measured.known.is_checked
+        self.share.parts = self._find_known_parts() if may_cut else Parts.DIFFERENT
+        self.weights.rule = Parts.SUM if self._declared == "sum" else Parts.UNKNOWN
+        self._undo.enter_context(watching_backward(self._microbatches.watch))
+
+    def _find_known_parts(self) -> Parts:
+        """Return how the parts of a loop's microbatch add up. Unless that was measured, the sites cut none."""
+        return self.measured.known.parts
+
+    def _report_fault(self, fault: str) -> None:
+        """Tell the user of a loop that gets whole microbatches, but has shown that `fault`."""
+        assert self._microbatches is not None
+        if self._microbatches.is_proven:
+            self._warn(f"The loop {fault}, as if it had skipped a batch. That step differs from one machine's.")
+            return
+        raise UsageError(
+            f"The sites take whole microbatches, but the loop {fault}. Train on each batch within `with "
+            "accelerator.accumulate(model)`. Or let `anabranch host` check the job, which then cuts each batch."
+        )
 
     def _watch_losses(self, loader: Any, recipe: Recipe) -> None:
         known = self.measured.known
         reader = LoopReader(self._declared)
-        reader.accumulation = accelerate.get_accumulation(loader)
+        reader.accumulation = loaders.get_accumulation(loader)
         reader.rule = known.parts if known.losses else Parts.UNKNOWN
         reader.ruled = set(known.losses)
         losses = LoopLosses(self._module, self.weights, reader, self._warn)
@@ -165,8 +241,6 @@ class SplitFeed(Feed):
         self._losses = losses
         if self._counter:
             self._undo.enter_context(watching_backward(losses.watch))
-        if not is_hosted():
-            self._say("To test whether this loop's parts add up to its batch, run: anabranch check -- COMMAND")
 
     def make_shufflers(
         self, loaders: Sequence[object], undo: ExitStack, seed: int, *, reorders: bool
@@ -192,31 +266,35 @@ class SplitFeed(Feed):
         """
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal))
-        order = JobOrder(source, proposal, limit)
-        checksum = order.hash_order()
-        if sum(self.processes.max(checksum, -checksum)):
-            raise UsageError(
-                "The sites cannot divide the batches, because this site's processes already read different data. Give "
-                f"all of them the whole data, with a DistributedSampler or none, or {describe_unsplit()}."
-            )
-        own_checksum = order.hash_data()
-        proposal = proposal._replace(checksum=COUNTS_DATA + own_checksum)
-        self._gpus = own.gpus if own else 1
         is_resumed = bool(self.state.any())
+        flags = COUNTS_DATA | proposal.checksum | self._choose_order(source)
+        order = JobOrder(source, proposal._replace(checksum=flags), limit)
+        if self.processes.size > 1:
+            self._check_same_data(order)
+        own_checksum = order.hash_data()
+        proposal = proposal._replace(checksum=flags + own_checksum)
+        self._gpus = own.gpus if own else 1
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
         self.measured.adopt(is_resumed=is_resumed)
         adopt_scalings(self._optimizers, self.measured.known.optimizers)
         if has_own_loop:
+            proposal = self._follow_accumulation(source, proposal, recipe)
             check_one_microbatch(proposal, recipe)
         if recipe != proposal:
             order = JobOrder(source, recipe, limit)
             own_checksum = order.hash_data()
+        if self._keeps_order(source, recipe):
+            source.close()
+            source.rewind()
+            order = JobOrder(source, recipe, limit, self.notes)
         counts_data = self._describe_data(source, recipe, own_checksum)
         self._first_microbatch = source.microbatch
         unit = "microbatches" if source.is_collated else "examples"
         text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
         if order.is_reshuffled:
             text += " They shuffle in an order of their own, which changes the result as another seed would."
+        if source.is_opaque:
+            text += " The loader shows only finished batches, so each site loads the whole batch, and keeps its part."
         if recipe.batch != proposal.batch:
             text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
         if own_checksum != recipe.checksum % SEEDS:
@@ -229,9 +307,39 @@ class SplitFeed(Feed):
         self._say(text)
         return self._make_loader(order)
 
+    def _get_stored(self) -> Recipe:
+        return Recipe(*self.state.flatten().tolist())
+
+    def _choose_order(self, source: ExampleSource) -> int:
+        """Return `KEEPS_ORDER` if the job has that bit, or would get it from this site with its `source`."""
+        if self.state.any():
+            return self._get_stored().checksum & KEEPS_ORDER
+        return KEEPS_ORDER if self._is_new_hosted or isinstance(source, RowSource) else 0
+
+    def _keeps_order(self, source: ExampleSource, recipe: Recipe) -> bool:
+        """Return whether the passes over `source` need the first site's random state."""
+        is_trainer = bool(self.first) and not recipe.checksum & TAKES_MICROBATCHES  # It sets the epochs as we would.
+        return bool(recipe.checksum & KEEPS_ORDER) and not (source.is_seeded and (is_trainer or source.is_fixed))
+
+    def _check_same_data(self, order: JobOrder) -> None:
+        checksum = order.hash_order()
+        if sum(self.processes.max(checksum, -checksum)):
+            raise UsageError(
+                "The sites cannot divide the batches, because this site's processes already read different data. Give "
+                f"all of them the whole data, with a DistributedSampler or none, or {describe_unsplit()}."
+            )
+
+    def _follow_accumulation(self, source: ExampleSource, proposal: Recipe, recipe: Recipe) -> Recipe:
+        """Return a loop's `proposal` with whole microbatches if the job's `recipe` has those, and otherwise without."""
+        if not (proposal.checksum ^ recipe.checksum) & TAKES_MICROBATCHES:
+            return proposal
+        is_whole = recipe.checksum & TAKES_MICROBATCHES
+        self._accumulate = loaders.find_whole_accumulation(source.loader, find_length(source.loader)) if is_whole else 1
+        return proposal._replace(batch=source.microbatch * self.processes.size * self._accumulate)
+
     def _describe_data(self, source: ExampleSource, recipe: Recipe, checksum: int) -> bool:
         """Tell the job the size of the site's data, and return whether it counts sites with different data by that."""
-        if not (self._sites and (self._is_weighted or recipe.checksum >= COUNTS_DATA)):
+        if not (self._sites and (self._is_weighted or recipe.checksum & COUNTS_DATA)):
             return False
         size = self._examples or find_length(source.dataset) or 1
         self._sites.describe_data(size, self._seed if self._is_weighted else self.processes.broadcast(checksum)[0])
@@ -245,12 +353,24 @@ class SplitFeed(Feed):
             seed=(self.recipe.seed + number * _LOADER_STRIDE) % SEEDS,
         )
         if number or recipe.batch != self.recipe.batch:
-            recipe = recipe._replace(multiple=recipe.batch if source.drops_last else 1)
-        return self._make_loader(JobOrder(source, recipe, limit))
+            size = source.microbatch * self.processes.size if self._microbatches else recipe.batch
+            recipe = recipe._replace(multiple=size if source.drops_last else 1)
+        if self._microbatches:
+            recipe = recipe._replace(microbatch=source.microbatch)
+        order = JobOrder(source, recipe, limit, self.notes if self._keeps_order(source, recipe) else None)
+        order.topic += f" {number}" if number else ""
+        return self._make_loader(order)
 
     def _make_loader(self, order: JobOrder) -> PartLoader:
         first = self.first if order.recipe.group == 1 else None  # GRPO cuts the batches of its loader itself.
-        return self._create_loader(order, self.share, self.processes, self._seed, first, self._gpus)
+        loader = self._create_loader(order, self.share, self.processes, self._seed, first, self._gpus)
+        loader.on_batch = self._mark_batch
+        return loader
+
+    def _mark_batch(self, order: JobOrder) -> None:
+        """Let the next round show whether the sites had the same batch."""
+        if self._sites and len(self._sites.membership.members) > 1:
+            self._sites.steps.last_batch = order.mark()
 
     def _create_loader(self, *arguments: Any) -> PartLoader:
         return PartLoader(*arguments)
@@ -264,17 +384,18 @@ class SplitFeed(Feed):
         if self._sites:
             values = self._sites.membership.agree_on_recipe(values, is_settled=is_settled)
         size = len(proposal)
-        are_counts = all(type(x) is int and 0 <= x < COUNTS_DATA + SEEDS for x in values)
+        are_counts = all(type(x) is int and 0 <= x < MAX_NUMBER for x in values)
         are_counts &= len(values) in (size, size + len(FirstSite._fields))
         if not (are_counts and all(values[: Recipe._fields.index("seed")]) and all(values[size:])):
             raise make_definition_error("its batch is invalid")
         recipe = Recipe(*values[:size])
         self.recipe = recipe
-        self.first = first and FirstSite(*values[size:])
+        has_microbatches = bool(values[size:] or recipe.checksum & TAKES_MICROBATCHES)
+        self.first = FirstSite(*values[size:]) if first or recipe.checksum & TAKES_MICROBATCHES else None
         self.state.copy_(self.state.new_tensor(recipe))
         self.share.batch = recipe.batch // recipe.group
         self.share.least = recipe.least
-        self.share.unit = recipe.microbatch if values[size:] and recipe.group == 1 else 1
+        self.share.unit = recipe.microbatch if has_microbatches and recipe.group == 1 else 1
         if self._sites:
             self._sites.divide_again()
         else:
@@ -298,8 +419,10 @@ class SplitFeed(Feed):
         """Complete the gradient of the step that now begins, and count it. It must have a part of the job's batch."""
         if self.recipe is None:
             raise UsageError(
-                "With split_batches, Anabranch must see the loader, but the loop has taken a step without that. Write "
-                "loader = replica.prepare(loader), or iterate over replica.batches(loader)."
+                "With split batches, Anabranch must see the loader, but the loop has taken a step without that. Write "
+                "loader = replica.prepare(loader), or iterate over replica.batches(loader). If a function makes the "
+                "batches, write: for batch in replica.prepare(get_batch() for _ in itertools.count()). To let each "
+                f"site add a batch of its own instead, {describe_unsplit()}."
             )
         self._check_part_was_read()
         if not self.state.any():  # The state has come from a site that had yet to name its loader.
@@ -309,6 +432,10 @@ class SplitFeed(Feed):
                 "This site now has a state with other batches, data or seeds than it began with. Start it again, and "
                 "call any load_state_dict before prepare or batches."
             )
+        if self._microbatches:
+            self._microbatches.begin_step()
+            is_uneven = self.share.parts is Parts.EVEN and self.weights.is_uneven
+            self.share.parts = Parts.WEIGHTED if is_uneven else self.share.parts
         if self._counter:
             self._count_step(self._counter, overflow=overflow)
 
@@ -326,6 +453,25 @@ class SplitFeed(Feed):
     def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:
         if self._losses:
             self._losses.note_comparison(is_compared=is_compared, is_changed=is_changed)
+        elif self._microbatches and is_changed and self.share.fraction < 1:
+            self._warn(CLIPPING)
+
+    def note_clipping(self, *, is_early: bool, needs_scaler: bool) -> None:
+        """Note that the loop clips, if `is_early` before its last backward pass, and that this `needs_scaler`."""
+        if is_early and self.share.fraction < 1:
+            self._warn(
+                "The loop clips before the last backward pass of a step, where each site has only the gradients of its "
+                "own part. The steps thus differ from one site's. Clip only once, right before the step."
+            )
+
+    @property
+    def is_last_microbatch(self) -> bool | None:
+        """Whether a user's own loop has the last microbatch of its step, or None if it counts those itself."""
+        return self.weights.is_last_microbatch if self._microbatches else None
+
+    def count_tokens(self, tokens: float, *, has_ranks: bool) -> None:
+        if not self._microbatches:  # Whole ones count equally, as they do alone.
+            super().count_tokens(tokens, has_ranks=has_ranks)
 
     def _add_up(self, tokens: float) -> float:
         return self.processes.sum(tokens)[0]
@@ -440,10 +586,10 @@ class SplitFeed(Feed):
         self.weights.begin_microbatch(microbatch, scale)
 
     def _begin_part(self, part: StepPart) -> None:
-        assert self._losses is not None
         self.count_part(part)
-        self.begin_microbatch(part.microbatches[0])
-        self._losses.begin_part(part)
+        if self._losses:
+            self.begin_microbatch(part.microbatches[0])
+            self._losses.begin_part(part)
 
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch, and report a new share."""

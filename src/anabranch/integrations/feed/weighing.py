@@ -6,19 +6,27 @@ after the last of them. So the earlier ones use the first piece's density, and t
 
 If the batch is one microbatch, the job weights each site by its Σ D_p. Otherwise a site must have all pieces of its
 microbatches, unless their densities are equal. A sum needs no density: its weight is divided by the piece's fraction.
+
+For example, a site computes a microbatch of 8 examples in two pieces, and its loss is a mean over the labels:
+
+    piece   examples   labels   density   weight by examples   final weight
+    1       6          30       5         1.5                  1.5 * 5 / 6.25 = 1.2
+    2       2          20       10        0.5                  0.5 * 10 / 6.25 = 0.8
+
+The whole has the density 50 / 8 = 6.25. The first backward pass runs with 1.5, and its gradient is multiplied by 0.8
+before the second. The trainer's mean of both is 0.6 G_1 + 0.4 G_2, which gives each of the 50 labels the same weight.
 """
 
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.gradient_weight import GradientWeight
 from anabranch.integrations.feed.reduction import Kind, Reduction
 from anabranch.sites import NO_ITEMS, SiteProcesses
 from anabranch.utils.shares import Parts
@@ -73,6 +81,31 @@ class _Origin:
     def correction(self) -> float:
         """The first piece's density over that of all."""
         return self.fraction / self.weighted_fraction if self.weighted_fraction else 1.0
+
+
+class GradientWeight:
+    """The factor on the gradients of `module` in the present backward pass, until `undo` closes.
+
+    It acts before they are accumulated, and before DDP averages them.
+    """
+
+    def __init__(self, module: nn.Module, undo: ExitStack) -> None:
+        self._unhooked = [p for p in module.parameters() if p.requires_grad]
+        self._undo = undo
+        self._weight = 1.0
+
+    def set(self, weight: float) -> None:
+        """Multiply the following gradients by `weight`."""
+        self._weight = weight
+        if weight != 1:  # Most loops never need the hooks.
+            for parameter in (p for p in self._unhooked if p.requires_grad):
+                self._undo.enter_context(parameter.register_hook(self._scale))  # type: ignore[no-untyped-call]
+            self._unhooked = [p for p in self._unhooked if not p.requires_grad]
+
+    def _scale(self, gradient: Tensor | None) -> Tensor | None:
+        if gradient is None or self._weight == 1:
+            return None
+        return gradient * self._weight if self._weight else torch.zeros_like(gradient)
 
 
 class PartWeights:
@@ -161,6 +194,10 @@ class PartWeights:
         if not origin.is_complete:
             self._keep_open(origin)
         self.multiply(ratios[self._processes.rank] * correction)
+
+    def add_terms(self, terms: float) -> None:
+        """Let the site count by that many more `terms`, by which the present microbatch's loss was divided."""
+        self._part = replace(self._part, terms=(self._part.terms or 0.0) + terms)
 
     def count(self) -> Count:
         """Return what the site counts by, once all losses of its part have been read."""

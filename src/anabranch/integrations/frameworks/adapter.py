@@ -22,12 +22,14 @@ class SiteOffer(NamedTuple):
         examples_per_step: The examples of all its processes in a step, if it knows them.
         processor: Its tokenizer or processor, which must be that of the other sites.
         averages: The moving averages that it keeps of the module.
+        reloads: Whether it makes new loaders for later epochs, whose lengths it does not know yet.
     """
 
     length: Length
     examples_per_step: int | None = None
     processor: object = None
     averages: Sequence[nn.Module] = ()
+    reloads: bool = False
 
 
 class Adapter(ABC):

@@ -48,7 +48,8 @@ def _attach(adapter: Adapter, settings: Settings) -> Attachment:
     job = None
     if names_sites(settings.options) or is_checked():
         offer = adapter.make_offer()
-        job = JoinedTrainer(offer.length, read_header(adapter.read_state(adapter.rank)))
+        is_open = offer.reloads and bool(settings.options.get("split_batches")) and not is_checked()
+        job = JoinedTrainer(offer.length, read_header(adapter.read_state(adapter.rank)), is_open=is_open)
         if settings.options.get("split_batches"):
             adapter.check_loader()
         settings = _add_offer(settings, offer, job)

@@ -31,6 +31,7 @@ class JoinedTrainer:
     Args:
         own: The length that the trainer would have alone.
         header: That of the checkpoint from which it resumes, or {}.
+        is_open: Whether each epoch has the length of the loader that the trainer makes for it.
 
     Attributes:
         steps: The step at which the trainer ends, or 0.
@@ -38,10 +39,14 @@ class JoinedTrainer:
         stored_first: The first site of a job with split batches, if that checkpoint has it.
     """
 
-    def __init__(self, own: Length, header: Mapping[str, Any]) -> None:
-        self.own = own
+    def __init__(self, own: Length, header: Mapping[str, Any], *, is_open: bool = False) -> None:
         self._header = header
         self._stored = header.get("job") or {}
+        if is_open and self._stored and not own.is_fixed:  # Its estimate follows the loader of the resumed epoch.
+            first = Length(*self._stored["own"])
+            own = first if own.steps * first.epoch_steps == first.steps * own.epoch_steps else own
+        self.own = own
+        self.is_open = is_open and bool(own.epoch_steps)
         self._reorders = self._stored.get("reorders", not header)  # A checkpoint of 0.4 keeps its order.
         self._is_resumed = self._stored.get("own") == list(own)
         length = self._stored["length"] if self._is_resumed else own
@@ -111,7 +116,11 @@ class JoinedTrainer:
         elif self.steps > own.steps and self._workers.process == 0:
             announce(f"The job takes {steps:,} steps instead of this site's {own.steps:,}, so it repeats its data.")
         self._progress.compares_rates = self.steps == own.steps  # A stretched schedule moves in coarse steps.
-        self._progress.set_length(self.steps, self.epoch_steps)
+        self._progress.set_length(self.steps, self.epoch_steps, is_estimate=self.is_open)
+
+    def expect_end(self, step: int) -> None:
+        """Let a training that `is_open` end at `step`, unless the job has passed that, or for 0 leave that open."""
+        self._progress.move_end(step if step >= self._progress.steps else 0)
 
     def outlast_check(self) -> None:
         """Let neither the training nor an epoch end, because the trainer is only checked."""

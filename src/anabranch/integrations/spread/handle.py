@@ -110,6 +110,7 @@ class Spread:
         self._checkpoints: LoopCheckpoints | None = None
         self._finished = False
         self._default_steps = default_steps
+        self._exported_step = -1  # of the last call of `state_dict`
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
         )
@@ -256,19 +257,23 @@ class Spread:
             value = loss.item() if isinstance(loss, Tensor) else loss
             self._elastic_group.membership.progress.count(float(value), tokens=int(tokens))
 
-    def prepare(self, loader: Iterable[T], *others: object, keep_order: bool = False) -> "PreparedLoader[T]":
+    def prepare(
+        self, loader: Iterable[T], *others: object, keep_order: bool = False, multiple_of: int = 1
+    ) -> "PreparedLoader[T]":
         """Return a loader to use in place of `loader` in a loop over epochs. Every rank must call this method.
 
         It yields one pass each time, in an order of this worker's own. A pass is as long as the longest loader of the
         workers that start the job, and the others repeat their data. If this worker resumes or joins late, the passes
         that the job has finished are empty, so a scheduler that steps after each epoch reaches the right rate.
 
-        With `split_batches`, all sites have one order, and the loader yields this process's part of each batch.
+        With `split_batches`, all sites have one order, and the loader yields this process's part of each batch. In a
+        new job of `anabranch host`, that is the order of the script without Anabranch.
 
         Args:
             loader: The training batches, such as a `DataLoader`, a list or a stream.
             others: Nothing. Unlike Accelerate's `prepare`, this one takes no model or optimizer.
             keep_order: Whether to keep the loader's own order, as a curriculum needs.
+            multiple_of: With `split_batches`, the number of which each part must be a multiple, such as 2 for mixup.
 
         Example:
             >>> import anabranch
@@ -291,14 +296,14 @@ class Spread:
                 "optimizer, so write: loader = replica.prepare(loader)"
             )
         self._check_connected("prepare")
-        return self._epochs.prepare(loader, keep_order=keep_order)
+        return self._epochs.prepare(loader, keep_order=keep_order, multiple_of=_check_multiple(multiple_of))
 
-    def batches(self, loader: Iterable[T]) -> Iterator[T]:
+    def batches(self, loader: Iterable[T], *, multiple_of: int = 1) -> Iterator[T]:
         """Iterate over `loader` again and again, until the job has taken its `steps`. Every rank must call this method.
 
         Each site and process gets an order of its own, or a notice if the loader cannot be reordered. A sampler that
         divides the data among the processes keeps doing so. A step may take any number of batches. For a loop over
-        epochs, use `prepare`.
+        epochs, use `prepare`, which also describes `multiple_of`.
 
         Example:
             >>> import anabranch
@@ -321,7 +326,7 @@ class Spread:
             raise UsageError("batches needs the length of the job. Pass steps to spread.")
         if not has_length:
             self._progress.set_length(self._default_steps)
-        return self._batches.iter_until_end(loader)
+        return self._batches.iter_until_end(loader, _check_multiple(multiple_of))
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
         """Return the mean of `value` over all processes, which call this method at the same step and get one result.
@@ -514,6 +519,7 @@ class Spread:
         `torch.distributed.checkpoint` can then load it with another number of processes per site.
         """
         self._reshard()
+        self._exported_step = self.steps
         with torch.no_grad(), self._allow_signal(is_allowed=False):
             state = self._format.export_runners((self.rank, self.size))
             return state | self._format.export_module(_clone(self._get_local_tensors()))
@@ -555,6 +561,7 @@ class Spread:
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
         sites = self._elastic_group
+        self._format.restore_notes(state)  # Offering the state lets a newcomer ask for them.
         if sites and not sites.offer_state(runner_states[0], int(runner_states[0]["steps"])):
             return False
         with self._guard():
@@ -693,6 +700,34 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         progress.follow_schedules()
 
 
+def watch_hosted_loop(replica: Spread) -> None:
+    """Let the loop of `replica`, which a launcher has started, clip the sites' mean and learn of an early save."""
+    from anabranch.integrations.spread.clipping import Clipping  # A loop without the launcher needs neither.
+    from anabranch.integrations.spread.early_saves import EarlySaves
+    from anabranch.utils.hosted_site import process
+
+    setup = replica._setup
+    progress = replica._progress
+    saves = EarlySaves(setup.module)
+
+    def note_save(content: object) -> None:
+        is_common = replica._finished or replica._swapped or progress.has_ended or progress.is_exact
+        is_local = not is_common and setup.elastic_group and replica.size > 1 and progress.own_steps
+        is_checkpoint = replica._exported_step == replica.steps and not is_common  # It is for resuming this site.
+        if progress.is_in_loop_thread and not is_checkpoint:
+            saves.note(content, replica.steps if is_local else None)
+
+    def report_saves() -> None:
+        if progress.has_ended and progress.workers.process == 0:
+            saves.report()
+
+    clipping = Clipping(setup, progress, lambda scaler: replica.average_gradients(scaler=scaler), replica._undo)
+    process.on_clip = clipping.clip
+    process.on_save = note_save
+    replica._undo.callback(setattr, process, "on_clip", None)
+    atexit.register(report_saves)
+
+
 def call_at_end(replica: Spread, function: Callable[[BaseException | None], None]) -> None:
     """Call `function` when the loop of `replica` ends, with the error that ends it, if any."""
     replica._undo.push(lambda _kind, error, _traceback: function(error))
@@ -701,6 +736,12 @@ def call_at_end(replica: Spread, function: Callable[[BaseException | None], None
 def get_progress(replica: Spread) -> "LoopProgress":
     """Return the length and the position of the loop of `replica`, for a trainer's callback."""
     return replica._progress
+
+
+def _check_multiple(multiple_of: int) -> int:
+    if type(multiple_of) is not int or multiple_of < 1:
+        raise UsageError(f"multiple_of must be an integer of at least 1, got {multiple_of!r}.")
+    return multiple_of
 
 
 def _to_number(name: str, value: object) -> float:

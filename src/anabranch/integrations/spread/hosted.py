@@ -14,7 +14,7 @@ from torch import nn
 from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
-from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned
+from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned, watch_hosted_loop
 from anabranch.integrations.spread.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
@@ -51,13 +51,16 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
             "The program calls spread again for the same optimizer, before finish(). Call it once, before all epochs."
         )
     may_resume = options.get("out") is not None
+    is_trainer = process.is_joining
     completing = joining(strategy, options, may_resume=may_resume)
-    with nullcontext((strategy, options)) if process.is_joining else completing as (strategy, options):
+    with nullcontext((strategy, options)) if is_trainer else completing as (strategy, options):
         replica = spread(module, optimizer, strategy, **options)
     HostedSite.read().leave_receipt("joined")
     process.has_trained = True
     process.open_sites += 1
     call_at_end(replica, _end_job)
+    if not is_trainer:
+        watch_hosted_loop(replica)
     return replica
 
 

@@ -8,7 +8,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError
-from anabranch.integrations.feed.samplers import END_OF_DATA
+from anabranch.integrations.feed.base import OrderWishes, iter_for_loop
+from anabranch.integrations.feed.loaders import END_OF_DATA
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import Setup
 from anabranch.utils.notices import notice
@@ -30,7 +31,7 @@ class LoopBatches:
         self._has_advised_prepare = False
         self._idle_batches = 0
 
-    def iter_until_end(self, loader: Iterable[Any]) -> Iterator[Any]:
+    def iter_until_end(self, loader: Iterable[Any], multiple_of: int) -> Iterator[Any]:
         """Yield batches of `loader` until training ends."""
         progress = self._progress
         self._calls += 1
@@ -43,12 +44,12 @@ class LoopBatches:
         progress.confirm_entry()
         progress.end_if_due()
         split = self._setup.split
-        yield from self._iter_split(loader, split) if split else self._iter_own(loader)
+        yield from self._iter_split(loader, split, multiple_of) if split else self._iter_own(loader)
 
     def _iter_own(self, loader: Iterable[Any]) -> Iterator[Any]:
         progress = self._progress
         progress.count_missed_batches()
-        with closing(progress.feed.open_order(loader, progress.seed)) as order:
+        with closing(progress.feed.open_order(loader, progress.seed, OrderWishes())) as order:
             if not progress.has_ended:
                 order.report()
             drawn = progress.drawn_batches
@@ -58,10 +59,10 @@ class LoopBatches:
                     progress.drawn_batches += 1
                     yield from self._yield_batch(batch, may_alternate=True)
 
-    def _iter_split(self, loader: Iterable[Any], feed: "SplitFeed") -> Iterator[Any]:
+    def _iter_split(self, loader: Iterable[Any], feed: "SplitFeed", multiple_of: int) -> Iterator[Any]:
         progress = self._progress
         with self._setup.guard():
-            order = feed.open_order(loader, progress.seed)
+            order = feed.open_order(loader, progress.seed, OrderWishes(multiple_of=multiple_of))
         with closing(order):
             batches: Iterator[Any] = iter(())
             skipped_steps = None
@@ -141,7 +142,7 @@ class LoopBatches:
             progress.begin_batch()
             self._setup.open_step.sees_batches = progress.is_in_loop_thread
             try:
-                yield batch
+                yield from iter_for_loop(batch)
             finally:
                 self._setup.open_step.sees_batches = False
         progress.end_open_step(may_alternate=may_alternate)

@@ -4,15 +4,16 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from typing import Any, Generic, TypeVar
 
 import torch
+from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.integrations.compat import allow_scheduler_step
-from anabranch.integrations.feed.base import Order
-from anabranch.integrations.feed.samplers import END_OF_DATA, find_length
+from anabranch.integrations.feed.base import Order, OrderWishes, iter_for_loop
+from anabranch.integrations.feed.loaders import END_OF_DATA, find_length
 from anabranch.integrations.spread.loop_batches import LoopBatches
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import Setup
@@ -57,12 +58,13 @@ class PreparedLoader(Generic[T]):
     def set_epoch(self, epoch: int) -> None:
         """Name the next `epoch`, counted from 0. Only a loop that resumes by itself at a later epoch needs this."""
         self._epochs.set_turn(epoch)
+        self._source.order.set_epoch(epoch)
 
     def __iter__(self) -> Iterator[T]:
         return self._epochs.iter_pass(self._source)
 
     def __len__(self) -> int:
-        if length := self._epochs.count_batches(self._source):
+        if length := self._epochs.count_loader_batches(self._source):
             return length
         raise TypeError("This stream has no length. Pass steps_per_epoch to spread.")
 
@@ -71,6 +73,13 @@ class PreparedLoader(Generic[T]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(getattr(vars(self).get("_source"), "loader", None), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        is_original = not name.startswith("_") and hasattr(self._source.loader, name)  # such as a switch for mixup
+        if is_original and not isinstance(self._source.loader, DataLoader):
+            setattr(self._source.loader, name, value)
+        else:
+            super().__setattr__(name, value)
 
 
 class Epochs:
@@ -105,7 +114,7 @@ class Epochs:
         self._said = set[str]()
         undo.callback(self._close)
 
-    def prepare(self, loader: Any, *, keep_order: bool) -> PreparedLoader[Any]:
+    def prepare(self, loader: Any, *, keep_order: bool, multiple_of: int) -> PreparedLoader[Any]:
         """Return the prepared form of `loader`."""
         if isinstance(loader, PreparedLoader):
             loader = loader._source.loader
@@ -124,7 +133,9 @@ class Epochs:
         with (
             self._setup.guard(is_whole=True) if self._setup.split else nullcontext()
         ):  # Split batches wait for other sites.
-            order = progress.feed.open_order(loader, progress.seed, index, keep_order=keep_order, permutes_batches=True)
+            wishes = OrderWishes(keep_order, permutes_batches=True, multiple_of=multiple_of)
+            order = progress.feed.open_order(loader, progress.seed, wishes, index)
+        order.leave_epochs_to_script()
         if not earlier:
             order.report()
         source = _Source(loader, order, own_length, index)
@@ -155,6 +166,11 @@ class Epochs:
         if self._setup.steps_per_epoch and source.own_length:
             return math.ceil(source.order.length * length / self._setup.steps_per_epoch)
         return length
+
+    def count_loader_batches(self, source: _Source) -> int:
+        """Like `count_batches`, in the batches of the script's own loader. The order's may be whole steps."""
+        length = self.count_batches(source)
+        return length if self._is_closed else source.order.count_loader_batches(length)
 
     def set_turn(self, epoch: int) -> None:
         """Let the loop's first pass have the number `epoch`, if the loop has loaded a checkpoint of its own."""
@@ -203,12 +219,13 @@ class Epochs:
         if self._is_in_pass and source is not self._current and torch.is_grad_enabled():
             source.side_passes += 1
             batches = source.order.iter_batches(self._progress.steps + source.side_passes, 0)
-            return islice((x for x in batches if x is not END_OF_DATA), self.count_batches(source) or None)
-        if source.own_length not in (0, self.count_batches(source)):
+            taken = islice((x for x in batches if x is not END_OF_DATA), self.count_batches(source) or None)
+            return chain.from_iterable(map(iter_for_loop, taken))
+        if source.own_length not in (0, self.count_loader_batches(source)):
             self._say_once(
                 notice,
                 f"An evaluation reads the {source.own_length:,} batches of a prepared loader, but len() gives the "
-                f"job's {self.count_batches(source):,}. Evaluate with the original loader.",
+                f"job's {self.count_loader_batches(source):,}. Evaluate with the original loader.",
             )
         return iter(source.loader)
 
@@ -235,6 +252,7 @@ class Epochs:
                 "The loop has read its prepared loader without taking a step. After a resume or a late start, such a "
                 "pass would be empty. Use the original loader for it, or torch.no_grad().",
             )
+            source.order.repeat_pass()
             return
         if trained and passes.turn == passes.number and trained == progress.steps - passes.start:
             passes.count_pass(passes.lengths[source.index], trained)
@@ -265,7 +283,9 @@ class Epochs:
         self._trains_in_training_mode = self._setup.module.training
         source.was_skipped = True
         if find_length(source.loader) != source.own_length:
-            text = f"The loader's length has changed, but a pass keeps its {self.count_batches(source):,} batches."
+            text = (
+                f"The loader's length has changed, but a pass keeps its {self.count_loader_batches(source):,} batches."
+            )
             self._say_once(notice, text)
 
     def _count_spare_pass(self, source: _Source) -> None:
@@ -325,6 +345,7 @@ class Epochs:
             with self._batches.standing_at(passes.turn, position, ends_pass=position == length):
                 yield from self._batches.hand_out(batch, ends_pass=position == length)
         self._has_run_out = True
+        source.order.end_pass()
         self._leave_pass(source)
 
     def _estimate_position(self, steps: int) -> int:

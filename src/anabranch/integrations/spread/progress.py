@@ -123,6 +123,11 @@ class LoopProgress:
         return self._runners[0].owes_update
 
     @property
+    def has_mean(self) -> bool:
+        """Whether the loop has already got the mean gradient of its present step."""
+        return self._runners[0].has_begun
+
+    @property
     def steps(self) -> int:
         """The number of steps so far, with those that were skipped."""
         return min(runner.steps for runner in self._runners)
@@ -182,7 +187,8 @@ class LoopProgress:
                 schedule.is_per_pass = is_per_pass
 
     def _describe_for_newcomer(self) -> dict[str, Any]:
-        return self.describe() | {"seed": self.seed, "plateaus": [each.describe() for each in self._plateaus]}
+        notes = {"notes": self.split.notes.describe()} if self.split else {}
+        return self.describe() | {"seed": self.seed, "plateaus": [each.describe() for each in self._plateaus], **notes}
 
     def take_received(self) -> None:
         """Follow the loop of the site whose state this one has received."""
@@ -191,6 +197,8 @@ class LoopProgress:
             return
         self.seed = place["seed"]
         self._restore_place(place)
+        if self.split:
+            self.split.notes.restore(place.get("notes", {}), is_own=False)
         for plateau, state in zip(self._plateaus, place.get("plateaus", ()), strict=False):
             self.passes.defer(partial(plateau.follow, state))
 
@@ -217,12 +225,19 @@ class LoopProgress:
         if sites := self._setup.elastic_group:
             sites.steps.set_length(steps, epoch_steps, is_offer=True)
 
-    def set_length(self, steps: int, epoch_steps: int = 0) -> None:
-        """Let training end at the step `steps`, or never for 0. `epoch_steps` is the length of an epoch, or 0."""
+    def set_length(self, steps: int, epoch_steps: int = 0, *, is_estimate: bool = False) -> None:
+        """Let training end at the step `steps`, or never for 0. `epoch_steps` is the length of an epoch, or 0.
+
+        A length that `is_estimate` is only shown to the other sites, and `move_end` sets the real one.
+        """
         self._is_trainer = True
-        self._setup.events.total_steps = steps
         if sites := self._setup.elastic_group:
             sites.steps.set_length(steps, epoch_steps)
+        self.move_end(0 if is_estimate else steps)
+
+    def move_end(self, steps: int) -> None:
+        """Let training end at the step `steps`, or never for 0."""
+        self._setup.events.total_steps = steps
         self.end_if_due()
 
     # The steps.

@@ -284,7 +284,7 @@ class Runner:
         averages = self._capabilities.averages_gradients or self.is_exact
         if self._early_step.state in (MeanState.EXTENDED, MeanState.OUTDATED):
             self.end_skipped_update()
-        if not averages or self._has_begun or self._scaler_prepared or self.has_ended:
+        if not averages or self.has_begun or self._scaler_prepared or self.has_ended:
             return
         if scaler is not None and scaler.is_enabled():
             optimizer = self._optimizers[0]
@@ -297,7 +297,7 @@ class Runner:
         self._early_step.begin()
 
     @property
-    def _has_begun(self) -> bool:
+    def has_begun(self) -> bool:
         """Whether the strategy has prepared the gradients for the optimizer's next step."""
         return self._loop.updating and not self.owes_update
 
@@ -451,7 +451,7 @@ class Runner:
             is_exact = self.is_exact
             if self.stepper and is_exact:  # One round has the gradients of all optimizers.
                 self.stepper.scaler = step.scaler
-                for optimizer in () if self._has_begun else self._optimizers:
+                for optimizer in () if self.has_begun else self._optimizers:
                     overflow |= ScalerStep(step.scaler, optimizer, fused=is_fused(optimizer)).unscale()
             if not (self._setup.elastic_group and self._setup.open_step.has_begun):
                 self._begin_step(overflow=overflow)
@@ -469,7 +469,7 @@ class Runner:
         prepared = self._prepared
         self._prepared = False
         self.end_steps(self._setup.open_step.end_before(optimizer))
-        if prepared or self._has_begun:  # a subclass's step may call super().step(), which runs the hooks again
+        if prepared or self.has_begun:  # a subclass's step may call super().step(), which runs the hooks again
             with self._setup.guard(is_whole=True):
                 self._begin_update()
             return None
@@ -493,7 +493,7 @@ class Runner:
             with self._setup.guard(is_whole=True):
                 if self._prepared:  # the closure has called `average_gradients`
                     self._prepared = False
-                elif not self._has_begun:
+                elif not self.has_begun:
                     self._begin_step()
                 elif self._loop.replaced:
                     raise UsageError(

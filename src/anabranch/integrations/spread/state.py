@@ -27,6 +27,7 @@ DTensors of a sharded module. The state of any other module still has format 3.
 _UNSHARDED_FORMAT = 3
 
 _HEADER = "header"
+_NOTES = "job notes"  # Only a job whose sites have agreed on any has this entry.
 MODULE_PREFIX = "module."
 
 
@@ -56,7 +57,14 @@ class StateFormat:
         for number, group in enumerate(self._groups):
             entries = self._sharded[number].export(group.state()) if self._setup.shard_group else group.state()
             state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
+        if self._setup.split and (notes := self._setup.split.notes.describe(with_present=True)):
+            state[_NOTES] = torch.frombuffer(bytearray(json.dumps(notes).encode()), dtype=torch.uint8)
         return state
+
+    def restore_notes(self, state: Mapping[str, Tensor]) -> None:
+        """Give the loop's feed the notes in `state`, if that has any."""
+        if self._setup.split and _NOTES in state:
+            self._setup.split.notes.restore(json.loads(state[_NOTES].cpu().numpy().tobytes()), is_own=True)
 
     def export_module(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the entries for the module's buffers and other `tensors`."""
@@ -80,7 +88,8 @@ class StateFormat:
         header = extra_state.decode(state[_HEADER], torch.device("cpu")) if _HEADER in state else {}
         self._check_header(header)
         prefixes = [_get_key_prefix(number) for number in range(1, len(self._groups))]
-        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, MODULE_PREFIX, *prefixes))}
+        others = (_HEADER, MODULE_PREFIX, *prefixes)
+        first = {name: x for name, x in state.items() if not name.startswith(others) and name != _NOTES}
         runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
         if self._setup.shard_group:
             runner_states = [each.flatten(x) for each, x in zip(self._sharded, runner_states, strict=True)]

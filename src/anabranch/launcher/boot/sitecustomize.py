@@ -19,7 +19,10 @@ from typing import Any
 _HOSTED = "ANABRANCH_HOSTED"
 _READERS = ("getenv", "get", "__contains__", "setdefault", "expandvars")
 _SEEDED = {"torch": "manual_seed", "numpy.random": "seed"}
-_WATCHED = ("torch", "transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning")
+_WATCHED = (
+    *("torch", "safetensors.torch", "accelerate.accelerator"),
+    *("transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning"),
+)
 
 
 def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:

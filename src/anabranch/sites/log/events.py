@@ -172,6 +172,16 @@ class Close(Event):
     topic: str
 
 
+@dataclass(frozen=True, kw_only=True)
+class Note(_SiteEvent):
+    """Gives all sites a text on `topic`, in short `pieces`, for the steps after `step`. `Polling` posts it."""
+
+    kind = "note"
+    topic: str
+    step: int
+    pieces: list[str]
+
+
 # A newcomer.
 
 
@@ -282,7 +292,7 @@ class Snapshot(Event):
     job: JobJson = field(repr=False)
 
 
-SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Request, Admit, Cancel, Enter, Claim, Resume, Decide)
+SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Note, Request, Admit, Cancel, Enter, Claim, Resume, Decide)
 """The events that a site may send to the relay, which keeps the roster itself and needs no snapshot."""
 
 _KINDS: dict[str, type[Event]] = {each.kind: each for each in (*SITE_EVENTS, Hello, Forget, Snapshot)}
@@ -294,6 +304,7 @@ _PARSERS: dict[object, Callable[[Any], Any]] = {
     bool: bool,
     bool | None: bool,
     dict[str, str]: lambda reasons: {site: str(reason) for site, reason in reasons.items()},
+    list[str]: lambda pieces: list(map(str, pieces)),
     Arrival: parse_arrival,
     JobJson: dict,
 }

@@ -132,6 +132,8 @@ class SiteStatus:
     """The batch and the seed on which a user's loop has settled, if the job splits it. `Polling` -> `Polling`."""
     measurements: str | None = None
     """The text of the `Measurements` that it has of that loop. `Membership` -> `Membership`."""
+    writes_notes: bool | None = None
+    """Whether the others wait for its notes, even if it is not the oldest member. `Polling` -> `Polling`."""
 
     # The state that it receives.
 

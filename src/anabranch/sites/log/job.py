@@ -32,6 +32,7 @@ from anabranch.sites.log.events import (
     Hello,
     JobJson,
     LinkEvent,
+    Note,
     Request,
     Resume,
     Snapshot,
@@ -42,8 +43,8 @@ from anabranch.sites.log.events import (
 from anabranch.sites.log.events import TOO_SLOW as TOO_SLOW  # deprecated
 from anabranch.sites.log.events import identify_event as identify_event  # deprecated
 from anabranch.sites.log.pace import Effort, add_round
-from anabranch.sites.log.polls import Poll, add_answer
-from anabranch.sites.log.verdicts import FINISHED, Arrival, parse_arrival, remember_norm, weigh_updates
+from anabranch.sites.log.polls import Noted, Poll, add_answer, add_note
+from anabranch.sites.log.verdicts import FINISHED, Arrival, has_all_steps, parse_arrival, remember_norm, weigh_updates
 
 SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
 REGULAR, ENDING, CLOSING = range(3)
@@ -234,6 +235,7 @@ class Job:
         choice: The strategy's settings that the oldest member has last proposed. Only a commit puts them in force.
         roster: The sites that have heartbeats in the store, members or not, each with the ID of its `Hello`.
         polls: The latest polls, by topic.
+        notes: Those that a site may have yet to read, by topic.
         start_sites: Number of sites for which the first round waits.
         splits: Whether the sites divide each batch, or None while that is left to the first further site.
     """
@@ -267,6 +269,7 @@ class Job:
     roster: dict[str, str] = field(default_factory=dict)
     choice: str = ""
     polls: dict[str, Poll] = field(default_factory=dict)
+    notes: dict[str, Noted] = field(default_factory=dict)
     start_sites: int = 1
     splits: bool | None = None
 
@@ -347,6 +350,8 @@ class Job:
                 return replace(self, polls=add_answer(self.polls, event, self.participants))
             case Close() if event.topic in self.polls:
                 return replace(self, polls=self.polls | {event.topic: self.polls[event.topic]._replace(is_closed=True)})
+            case Note() if event.site in self.members:
+                return replace(self, notes=add_note(self.notes, event))
             case Decide(job_id=self.position.job_id) if self.attempt and self.splits is None:
                 return replace(self, splits=event.splits)
             # A newcomer has checked its links to the members of one group, and must check them again for the next.
@@ -457,6 +462,8 @@ class Job:
         digest = zlib.crc32(json.dumps(last).encode(), history % (1 << HASH_BITS))
         is_finished = arrivals[0].phase == CLOSING
         names = set(map(get_name, self.members))
+        # The relay sends the whole job after each round, so a note stays only until all sites have trained with it.
+        may_lack_notes = bool(self.transfers or self.candidates) or not all(map(has_all_steps, arrivals))
         return replace(
             self,
             attempt=f"{self.group}.{number + 1}",
@@ -478,6 +485,7 @@ class Job:
             arrivals={},
             votes=[],
             polls={topic: poll for topic, poll in self.polls.items() if poll.step >= last.step},
+            notes={topic: note for topic, note in self.notes.items() if may_lack_notes or note.step >= last.step},
         )
 
 
@@ -499,6 +507,7 @@ def parse_job(content: dict[str, Any]) -> Job:
     job.last = job.last and parse_commit(job.last)
     job.transfers = {site: Transfer(*values) for site, values in job.transfers.items()}
     job.polls = {topic: Poll(*values) for topic, values in job.polls.items()}
+    job.notes = {topic: Noted(*values) for topic, values in job.notes.items()}
     job.efforts = {name: Effort(*values) for name, values in job.efforts.items()}
     job.setbacks = {name: Setback(*values) for name, values in job.setbacks.items()}
     job.arrivals = {member: parse_arrival(values) for member, values in job.arrivals.items()}

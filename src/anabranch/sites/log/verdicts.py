@@ -64,6 +64,9 @@ class Arrival(NamedTuple):
     A user's own loop that splits its batches takes at most `max_share` of each, and is at that `place` in the data.
     Either is 0 if it has none. The places of the sites with the least `doubt` hold. It has left out
     `skipped_updates` of the job's exact steps. `ending` is the value of the `Ending` that a loop asks for.
+
+    Its last batch had the number `batch_number` in the job's data, and as a whole the mark `batch_mark`, which only
+    rounding changes between sites with the same data. Otherwise both are 0.
     """
 
     step: int
@@ -98,6 +101,13 @@ class Arrival(NamedTuple):
     overlap_seconds: float = 0.0
     was_early: float = 0.0
     ending: float = 0.0
+    batch_number: float = 0.0
+    batch_mark: float = 0.0
+
+
+def has_all_steps(arrival: Arrival) -> bool:
+    """Return whether the site with that `arrival` has trained in every step of its round."""
+    return arrival.share > 0.999
 
 
 def parse_arrival(values: Sequence[Any]) -> Arrival:

@@ -1,6 +1,7 @@
 """The warnings that a committed round gives to the user of a site."""
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator
 
@@ -11,6 +12,7 @@ from anabranch.utils.formatting import format_count
 _IDENTICAL_ROUNDS = 2  # One could be chance.
 _DRIFTING_ROUNDS = 2
 _RATE_TOLERANCE = 0.15
+_MARK_TOLERANCE = 0.05  # The marks of two batches are about 1 apart, and half precision moves one by 0.005.
 
 
 def list_rejected(commit: Commit) -> list[str]:
@@ -25,6 +27,18 @@ def list_misplaced(commit: Commit) -> list[str]:
     place = find_place(commit.arrivals.values())
     arrivals = commit.arrivals if commit.is_exact else {}
     return [site for site, x in arrivals.items() if x.share and x.weight and x.place not in (0, place)]
+
+
+def list_misaligned(commit: Commit, site: str) -> list[str]:
+    """Return the IDs of the sites that seem to have the data of `site`, but had another batch at the same place."""
+    own = commit.arrivals[site]
+    return [
+        other
+        for other, x in commit.arrivals.items()
+        if own.batch_number
+        and (x.data_size, x.data_id, x.batch_number) == (own.data_size, own.data_id, own.batch_number)
+        and abs(x.batch_mark - own.batch_mark) > _MARK_TOLERANCE
+    ]
 
 
 def list_dropped(commit: Commit) -> dict[str, str]:
@@ -51,6 +65,7 @@ class Remarks:
         self._has_reported_twin = False
         self._drifting_rounds = 0
         self._misplaced = Counter[str]()
+        self._misaligned = Counter[str]()
 
     def iter_warnings(self, commit: Commit) -> Iterator[str]:
         """Yield a sentence for each site whose part in `commit` is missing, redundant or at another rate."""
@@ -72,6 +87,7 @@ class Remarks:
                     f"Step {commit.step:,} lacks the examples of the site {name}, whose loop has skipped a batch or "
                     f"accumulates differently. That has happened in {format_count(count, 'step')} so far."
                 )
+        yield from self._compare_batches(commit)
         if not self._has_reported_twin and (twin := self._find_twin(commit)):
             self._has_reported_twin = True
             yield (
@@ -80,6 +96,17 @@ class Remarks:
             )
         if self._drifting_rounds < _DRIFTING_ROUNDS:
             yield from self._compare_rates(commit)
+
+    def _compare_batches(self, commit: Commit) -> Iterator[str]:
+        for name in map(get_name, list_misaligned(commit, self._site)):
+            self._misaligned[name] += 1
+            if re.fullmatch("10*", str(count := self._misaligned[name])):  # ever more rarely
+                yield (
+                    f"The batches of this site and of {name} are not aligned at step {commit.step:,}, so the result "
+                    "will differ from one machine's. They have other examples, which may include the test examples, or "
+                    "the loader keeps an order or a random generator that Anabranch cannot see. Pass a plain "
+                    f"DataLoader of the same data. This has happened in {format_count(count, 'round')} so far."
+                )
 
     def _compare_rates(self, commit: Commit) -> Iterator[str]:
         local_arrival = commit.arrivals[self._site]

@@ -1,15 +1,16 @@
-"""One process's part in what the sites agree on beside their rounds: the polls, the job's length and its batch.
+"""One process's part in what the sites agree on beside their rounds: polls, notes, the job's length and its batch.
 
 These waits never remove a site. They continue without one that has failed, has passed the step, or is busy otherwise.
 None is circular, because none is for a site that waits itself: in a later round, in another poll, or for this site.
 """
 
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 from anabranch.comm.processes import read_join_seconds
-from anabranch.sites.log.events import Answer, Close
+from anabranch.sites.log.events import Answer, Close, Note
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import REGULAR, Job, get_name
 from anabranch.sites.log.polls import MAX_VALUES
@@ -27,6 +28,9 @@ _REPORT_SECONDS = 15.0
 _MAX_NAME = 200
 _RECIPE = "recipe"
 _ENDED_PASS = "ended_pass"
+_NOTE = "note "
+_REMEMBERED_TOPICS = 64
+_PIECE_LENGTH = 1000  # The relay takes no longer string.
 
 
 class Polling:
@@ -44,6 +48,7 @@ class Polling:
         self._limit = read_join_seconds()
         self._step = -1
         self._counts = dict[str, int]()
+        self._noted = deque[str](maxlen=_REMEMBERED_TOPICS)
 
     def gather(
         self,
@@ -118,6 +123,45 @@ class Polling:
                 check_wait(client, waited, self._limit, "the first site to name its loader")
             client.update_status(recipe=recipe)
         return recipe
+
+    def agree_on_note(self, topic: str, own: str) -> str:
+        """Return the text of the job's note on `topic`. That is this site's `own` if no other is going to post one."""
+        client = self._client
+        self._noted.append(topic)
+        job = client.job or Job()
+        if topic in job.notes:
+            return job.notes[topic].text
+        with self._awaiting(_NOTE + topic):
+            for job, waited in self._follow():
+                if topic in job.notes:
+                    return job.notes[topic].text
+                if waited < self._limit / 2 and self._may_get_note(job):
+                    continue
+                if self._peers.site not in job.members:
+                    break
+                self.post_note(topic, own)
+                if len(job.members) == 1:
+                    break
+        return own
+
+    def post_note(self, topic: str, text: str) -> None:
+        """Offer the other sites that `text` on `topic`, without waiting for the coordinator."""
+        pieces = [text[start : start + _PIECE_LENGTH] for start in range(0, len(text), _PIECE_LENGTH)]
+        self._client.post(Note(site=self._peers.site, topic=topic, step=self._client.status.step or 0, pieces=pieces))
+
+    def _may_get_note(self, job: Job) -> bool:
+        """Return whether the writer of the notes is another site, which has yet to go past this one's step."""
+        client = self._client
+        live = [site for site in job.members if not self._peers.explain_failure(site)]
+        statuses = {site: client.get_heartbeat(site).status for site in live} | {self._peers.site: client.status}
+        writer = min(live, key=lambda site: not statuses[site].writes_notes, default=self._peers.site)
+        status = statuses[writer]
+        if writer == self._peers.site or status.stalled or status.is_interrupted:
+            return False
+        # An arrival follows the note in the log, and a heartbeat may overtake that.
+        steps = [each.arrivals[writer].step for each in (job, job.last) if each and writer in each.arrivals]
+        is_ending = writer in job.arrivals and job.arrivals[writer].phase != REGULAR
+        return not is_ending and max(steps, default=0) <= (client.status.step or 0)
 
     def end_pass(self, turn: int, step: int) -> None:
         """Publish that this site's loop has ended the pass with the number `turn` at `step`."""
@@ -198,6 +242,8 @@ class Polling:
         local_status = self._client.status
         if other.awaits == _RECIPE:
             return not local_status.recipe
+        if other.awaits and other.awaits.startswith(_NOTE):
+            return other.awaits.removeprefix(_NOTE) not in self._noted
         return other.awaits == _ENDED_PASS and _get_ended_pass(local_status)[0] < _get_ended_pass(other)[0]
 
     def _follow(self) -> Iterator[tuple[Job, float]]:

@@ -428,6 +428,8 @@ class ElasticGroup:
             total=total if abs(total) < _MAX_TOTAL else 0.0,
             # What other threads do during the backward pass shows in the time of the step.
             work_seconds=self._work.take(with_others=self._gpu is None and not arrival.overlap_seconds),
+            batch_number=self.steps.last_batch[0],
+            batch_mark=self.steps.last_batch[1],
             **self.loop.read_place(self.steps.to_task_step(arrival.step))._asdict(),
         )
         statistics: dict[str, Attachment] = {}

@@ -57,6 +57,7 @@ class JobSteps:
         share: The site's part of each batch of the present task, once it is known that the job splits its batches.
         is_exact: Whether each step is a round of gradients, which no site can skip.
         wanted_ending: The ending that this site asks for in its rounds.
+        last_batch: The `Arrival.batch_number` and `batch_mark` of the batch that the site has last read.
         ending: The highest that any has asked for, in the rounds that have been applied.
     """
 
@@ -65,6 +66,7 @@ class JobSteps:
         self.length = 0
         self.wanted_ending = Ending.NONE
         self.ending = Ending.NONE
+        self.last_batch = (0.0, 0.0)
         self._membership = membership
         self.skips_idle = skips_idle
         self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow

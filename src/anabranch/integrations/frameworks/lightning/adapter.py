@@ -17,16 +17,22 @@ from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, coun
 from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
-from anabranch.integrations.frameworks.lightning.split import LightningSplit
+from anabranch.integrations.frameworks.lightning.split import FirstPass, LightningSplit
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.utils.hosted_site import note_checkpoint
 
 
 class LightningAdapter(Adapter):
-    """The adapter of a `trainer` that begins to fit `module`. If it resumes, `states` has what each rank has stored."""
+    """The adapter of a `trainer` that begins to fit `module`. If it resumes, `states` has what each rank has stored.
 
-    def __init__(self, trainer: Any, module: nn.Module, states: list[Tensor] | None) -> None:
+    A hosted trainer has noted its `first_pass`.
+    """
+
+    def __init__(
+        self, trainer: Any, module: nn.Module, states: list[Tensor] | None, first_pass: FirstPass | None = None
+    ) -> None:
         self._trainer = trainer
+        self._first_pass = first_pass
         self._states = states or []
         self._split: LightningSplit | None = None
         steps = trainer.num_training_batches / trainer.accumulate_grad_batches
@@ -47,7 +53,9 @@ class LightningAdapter(Adapter):
         batch = getattr(trainer.train_dataloader, "batch_size", None)
         examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
         averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
-        return SiteOffer(_measure_length(trainer), examples, averages=averages)
+        return SiteOffer(
+            _measure_length(trainer), examples, averages=averages, reloads=trainer.reload_dataloaders_every_n_epochs > 0
+        )
 
     def read_state(self, rank: int) -> bytes | None:
         return self._states[rank].cpu().numpy().tobytes() if rank < len(self._states) else None
@@ -74,6 +82,8 @@ class LightningAdapter(Adapter):
     def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:
         assert self._split is not None
         self._split.take_share(attachment, job, feed)
+        if self._first_pass and feed.notes.is_writer and self._split.draws_order:
+            self._first_pass.undo()
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._trainer, self._split)

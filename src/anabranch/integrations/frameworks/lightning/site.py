@@ -11,8 +11,8 @@ from typing import Any
 from warnings import catch_warnings
 
 from anabranch.integrations import compat
+from anabranch.integrations.feed.loaders import find_length
 from anabranch.integrations.feed.own_order import Shuffler
-from anabranch.integrations.feed.samplers import find_length
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
@@ -57,7 +57,8 @@ class LightningSite:
         self._shared_names: set[str] | None = None  # of the metrics that are means, while an epoch ends
         self._owes_validation = False  # whether one was due in the steps that are being skipped
         self._is_late = False  # whether the other sites have passed the running validation
-        if job.steps != job.own.steps:
+        self._epoch_steps = job.epoch_steps
+        if job.steps != job.own.steps and not job.is_open:
             attachment.replace(self._epoch, "max_steps", job.steps)
             attachment.replace(self._fit, "max_epochs", count_steps(job.steps, job.epoch_steps))
         self._adapt_loaders()
@@ -106,9 +107,12 @@ class LightningSite:
             shuffler.shuffle(trainer.global_step)
         if not is_fresh:
             return
+        job = self._job
+        if self._split and job.is_open:  # A site with more or less data than the first keeps that ratio.
+            self._epoch_steps = round(self._split.count_own_steps() * job.epoch_steps / job.own.epoch_steps) or 1
         own_steps = count_steps(trainer.num_training_batches, trainer.accumulate_grad_batches)
-        is_resized = own_steps not in (0, self._job.epoch_steps)
-        length = self._job.epoch_steps * trainer.accumulate_grad_batches
+        is_resized = own_steps not in (0, self._epoch_steps)
+        length = self._epoch_steps * trainer.accumulate_grad_batches
         if self._split and own_steps:
             if not is_resized and self._split.fits_epoch(own_steps):
                 length = trainer.num_training_batches
@@ -139,11 +143,15 @@ class LightningSite:
             fetcher.done |= split is not None
             advance(fetcher)
             return
+        if split:
+            self._follow_epochs(split)
         self._job.begin_batch()
         if not self._is_behind:
             self._job.skip_idle_step()
-        if not self._is_behind and (split is None or split.has_microbatch()):
-            advance(split or fetcher)
+        if not self._is_behind and split is None:
+            advance(fetcher)
+            return
+        if not self._is_behind and split and self._train_if_due(advance, split):
             return
         fetcher.fetched += 1
         fetcher.done = split.ends_epoch() if split else fetcher.fetched >= self._trainer.num_training_batches
@@ -153,6 +161,44 @@ class LightningSite:
         with catch_warnings(action="ignore"):  # torch expects a step of the optimizer in between
             for interval in ("step", "epoch") if fetcher.done else ("step",):
                 self._epoch.update_lr_schedulers(interval, update_plateau_schedulers=False)
+
+    def _follow_epochs(self, split: LightningSplit) -> None:
+        """End this epoch if the job has, and otherwise note where it begins and when training will end."""
+        trainer = self._trainer
+        if self._is_behind:
+            split.start.follow(self._attachment.replica.steps)
+        if trainer.current_epoch < split.start.epoch and trainer.global_step >= split.start.step:
+            self._end_epoch_early()
+        if not self._job.is_open:
+            return
+        taken = (self._epoch.batch_idx + 1) // trainer.accumulate_grad_batches
+        first_step = trainer.global_step - taken
+        if split.start.epoch or self._epoch_steps != self._job.epoch_steps:
+            split.start.record(trainer.current_epoch, first_step)
+        epochs = trainer.max_epochs - trainer.current_epoch if (trainer.max_epochs or 0) > 0 else 0
+        ends = [first_step + epochs * self._epoch_steps if epochs else 0, max(0, trainer.max_steps)]
+        self._job.expect_end(min(filter(None, ends), default=0) if epochs == 1 or not self._is_behind else 0)
+
+    def _train_if_due(self, advance: Any, split: LightningSplit) -> bool:
+        """Train if this process has a microbatch at the next index, and return whether it had."""
+        try:
+            if split.has_microbatch():
+                advance(split)
+                return True
+            if split.is_told_to_end():
+                self._end_epoch_early()
+        except StopIteration:  # The module's `on_train_batch_start` has returned -1.
+            split.end_epoch_early()
+            raise
+        return False
+
+    def _end_epoch_early(self) -> None:
+        """Do what Lightning does if a module's `on_train_batch_start` returns -1."""
+        self._epoch.batch_progress.increment_by(1, is_last_batch=True)
+        with catch_warnings(action="ignore"):
+            for interval in ("step", "epoch"):
+                self._epoch.update_lr_schedulers(interval, update_plateau_schedulers=False)
+        raise StopIteration
 
     def _end_batch(self, end: Any, fetcher: Any) -> None:
         is_due = getattr(self._epoch, compat.IS_VALIDATION_DUE)

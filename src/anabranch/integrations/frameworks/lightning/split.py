@@ -5,23 +5,45 @@ of each step, and the earlier ones are only counted. If a lack of memory has mad
 further ones follow a backward pass.
 """
 
+import copy
 import inspect
 import math
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.feed.cutting import Microbatch, StepPart
+from anabranch.integrations.feed.loaders import find_length
+from anabranch.integrations.feed.pass_state import PassState
 from anabranch.integrations.feed.recipe import FirstSite, describe_unsplit, propose_recipe
-from anabranch.integrations.feed.samplers import find_length
+from anabranch.integrations.feed.rows import open_source
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
-from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.integrations.frameworks.epochs import EpochStart
+from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.losses import LightningLosses, get_loss
 from anabranch.integrations.frameworks.lightning.packages import find_classes
+
+
+class FirstPass:
+    """The random state with which `trainer` begins a pass over its loader, which it does before it tells a callback."""
+
+    def __init__(self, trainer: Any) -> None:
+        loop = trainer.fit_loop
+        load = getattr(loop, compat.BEFORE_FIRST_PASS)
+        self.undo: Callable[[], None] = lambda: None
+
+        def load_and_note() -> None:
+            delattr(loop, compat.BEFORE_FIRST_PASS)
+            load()
+            state = PassState(compat.get_loaders(loop).flattened, is_plain=False)
+            self.undo = partial(state.adopt, state.describe())
+
+        setattr(loop, compat.BEFORE_FIRST_PASS, load_and_note)
 
 
 class LightningSplit:
@@ -31,12 +53,13 @@ class LightningSplit:
         done: Whether the batch that was last fetched or counted ends its epoch. Lightning reads this.
         step_examples: The examples of the whole site in the present step.
         epoch_examples: Their sum since the caller has last reset it.
+        start: The last epoch that has begun at an unusual step, or with a new loader.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._source = _find_source(trainer)
         self._accumulate = trainer.accumulate_grad_batches
+        self._source = _find_source(trainer, self._accumulate)
         self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
         self._step = -1
         self._part = StepPart((), 0)
@@ -52,6 +75,8 @@ class LightningSplit:
         trainer = self._trainer
         self._attachment = attachment
         self._feed = feed
+        self.start = EpochStart(feed.notes)
+        self.start.follow(attachment.replica.steps)
         this_site = FirstSite(processes=trainer.world_size)
         self._loader = feed.open(self._source, self._own, self._find_limit(), this_site, job.stored_first)
         attachment.undo.callback(lambda: self._loader.close())
@@ -71,10 +96,35 @@ class LightningSplit:
             attachment.replace(trainer, "accumulate_grad_batches", needed)
             self._stretch_validation()
 
+    @property
+    def draws_order(self) -> bool:
+        """Whether the job itself draws what the trainer's loader would at the start of an epoch."""
+        return self._loader.order.is_own
+
+    def count_own_steps(self) -> int:
+        """Return the steps that the trainer alone would take on its present loader, or 0 if that is not known."""
+        return count_steps(self._trainer.num_training_batches, self._accumulate)
+
+    def end_epoch_early(self) -> None:
+        """Leave out the rest of the present epoch, and any step that has begun."""
+        self._step = -1
+        if not self._feed.is_endless:
+            self.start.record(self._trainer.current_epoch + 1, self._trainer.global_step)
+
+    def is_told_to_end(self) -> bool:
+        """Return whether the module ends its epoch at the trainer's next index, at which this process is idle."""
+        module = self._trainer.lightning_module
+        hook = type(module).on_train_batch_start
+        if any(hook is getattr(kind, "on_train_batch_start", None) for kind in find_classes("LightningModule")):
+            return False
+        batch = copy.deepcopy(self._queue[0].inputs)  # The hook may change it.
+        batch = self._trainer.strategy.batch_to_device(compat.prepare_transfer(module, batch))
+        return bool(module.on_train_batch_start(batch, self._locate()[0]) == -1)
+
     def reload(self) -> None:
         """Take the batches from the loader that the trainer has just reloaded."""
         self._loader.close()
-        self._source = _find_source(self._trainer)
+        self._source = _find_source(self._trainer, self._accumulate)
         self._loader = self._feed.open_further(self._source, limit=self._find_limit())
         self._stretch_validation()
 
@@ -119,7 +169,7 @@ class LightningSplit:
         return index >= indices.stop - len(self._queue)
 
     def _read_part(self) -> StepPart:
-        part = self._loader.read(0, self._step)
+        part = self._loader.read(*self.start.locate(self._step))
         self._feed.prepare_part(part, self._loader)
         self._feed.count_part(part)
         self._part = part
@@ -133,7 +183,7 @@ class LightningSplit:
             return True
         if self._source.length or index + 1 < indices.stop:
             return False
-        self._loader.order.seek(0, self._trainer.global_step)
+        self._loader.order.seek(*self.start.locate(self._trainer.global_step))
         return self._loader.order.ends_pass
 
     def __next__(self) -> tuple[Any, int, int]:
@@ -182,7 +232,7 @@ class LightningSplit:
         return self._feed.run_within_memory(self._loader, run, restart)
 
 
-def _find_source(trainer: Any) -> ExampleSource:
+def _find_source(trainer: Any, accumulate: int) -> ExampleSource:
     loaders = compat.get_loaders(trainer.fit_loop)
     if loaders.iterables is not loaders.flattened[0]:
         problem = "the trainer has a collection of loaders. Pass one DataLoader"
@@ -193,5 +243,5 @@ def _find_source(trainer: Any) -> ExampleSource:
     elif not hasattr(trainer, "val_check_interval"):
         problem = "each would validate by its own clock. Give val_check_interval as a number"
     else:
-        return ExampleSource(loaders.iterables, trainer.world_size)
+        return open_source(loaders.iterables, trainer.world_size, accumulate)
     raise UsageError(f"The sites cannot divide the batches, because {problem}, or {describe_unsplit()}.")

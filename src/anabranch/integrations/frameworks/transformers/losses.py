@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.integrations.feed.cutting import StepPart, weigh_by_tokens
-from anabranch.integrations.feed.measured import JobMeasurements
+from anabranch.integrations.feed.notes import JobMeasurements
 from anabranch.integrations.feed.recipe import FirstSite
 from anabranch.integrations.feed.reduction import read_reduction
 from anabranch.integrations.feed.weighing import PartWeights
@@ -29,6 +29,8 @@ from anabranch.utils.measurements import Counting, LossScale
 from anabranch.utils.torch_compat import is_compiled
 
 _IGNORED_LABEL = -100
+_COUNT = "num_items_in_batch"
+_MAX_DEPTH = 16  # The division comes last, so the search need not go through the model.
 
 
 class TrainerLosses:
@@ -38,6 +40,7 @@ class TrainerLosses:
 
     Attributes:
         scales: The finder of the losses' scale, which shares it with the job's other sites as `measured`.
+        reads_prepared_count: Whether the trainer may count the tokens only as it prepares its inputs, as GRPO's does.
     """
 
     def __init__(
@@ -58,11 +61,20 @@ class TrainerLosses:
         self.scales = ScaleFinder(trainer, processes, measured, self._run_for_scale)
         self._on_loss: Callable[[Any], None] = lambda _: None
         self._is_trial = False
+        self._prepared_count: float | None = None  # by which the last loss was divided
+        self.reads_prepared_count = False
         attachment.intercept(trainer, "compute_loss", self._compute_loss)
 
     def _compute_loss(self, compute_loss: Any, *args: Any, **kwargs: Any) -> Any:
+        inputs = args[1] if self.reads_prepared_count and args[1:] and torch.is_grad_enabled() else None
+        count = inputs.get(_COUNT) if isinstance(inputs, Mapping) else None
+        if inputs and isinstance(count, Tensor):  # Only some kinds of loss use it, and the graph then shows that.
+            count = count.detach().float().requires_grad_()
+            args = (args[0], {**inputs, _COUNT: count}, *args[2:])
         result = compute_loss(*args, **kwargs)
-        self._on_loss(result[0] if isinstance(result, tuple) else result)
+        loss = result[0] if isinstance(result, tuple) else result
+        self._prepared_count = count.item() if isinstance(count, Tensor) and _depends_on(loss, count) else None
+        self._on_loss(loss)
         return result
 
     @contextmanager
@@ -165,6 +177,8 @@ class TrainerLosses:
     def _weigh_loss(self, part: StepPart, weights: PartWeights, seen: SeenPass | None, loss: Any) -> None:
         if seen:
             seen.add_loss(loss)
+        if self._prepared_count is not None:
+            weights.add_terms(self._prepared_count)
         if weights.wants_loss:
             weights.read(read_reduction(loss))
         gpus = self._trainer.args.n_gpu
@@ -214,6 +228,15 @@ class TrainerLosses:
         device = self._trainer.args.device.type
         self._trainer.accelerator.scaler = torch.amp.GradScaler(device, loss_scale) if loss_scale != 1 else None
         self.train(self._get_model(), part, tokens, scale, weights)
+
+
+def _depends_on(loss: object, leaf: Tensor) -> bool:
+    nodes = {getattr(loss, "grad_fn", None)} - {None}
+    for _ in range(_MAX_DEPTH):
+        if any(getattr(node, "variable", None) is leaf for node in nodes):
+            return True
+        nodes = {following for node in nodes for following, _ in getattr(node, "next_functions", ())} - {None}
+    return False
 
 
 def _without_labels(inputs: Any) -> Any:

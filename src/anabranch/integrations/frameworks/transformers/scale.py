@@ -16,7 +16,7 @@ import torch
 import transformers
 from torch import Tensor
 
-from anabranch.integrations.feed.measured import JobMeasurements
+from anabranch.integrations.feed.notes import JobMeasurements
 from anabranch.integrations.feed.reduction import Kind, Reduction, is_divided_by, read_reduction
 from anabranch.sites import SiteProcesses
 from anabranch.utils.measurements import Counting, LossScale

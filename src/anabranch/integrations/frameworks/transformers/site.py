@@ -8,7 +8,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import Generator, Tensor
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
@@ -25,10 +25,14 @@ from anabranch.integrations.compat import (
 )
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer
-from anabranch.integrations.frameworks.transformers.padding import ignore_padding, pad_step
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall
 from anabranch.integrations.frameworks.transformers.scale import read_loss_tokens
-from anabranch.integrations.frameworks.transformers.split import TrainerSplit, set_loss_divisor
+from anabranch.integrations.frameworks.transformers.split import (
+    TrainerSplit,
+    ignore_padding,
+    pad_step,
+    set_loss_divisor,
+)
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.strategies.registry.declaration import capabilities_of
 
@@ -115,8 +119,8 @@ class TrainerSite:
         epoch_steps = self._job.own.epoch_steps
         step = -1
         # The trainer has counted its epochs before the sites agreed on their length.
-        while epoch_steps and step < state.global_step < state.max_steps and not trainer.control.should_training_stop:
-            step = state.global_step
+        while epoch_steps and step < self._position < state.max_steps and not trainer.control.should_training_stop:
+            step = self._position
             trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, state, trainer.control)
             getattr(trainer, RUN_EPOCH)(
                 model=trainer.model_wrapped,
@@ -140,6 +144,37 @@ class TrainerSite:
             scale_total_loss(trainer, steps / (steps - self._skipped))
         yield
 
+    # Epochs that a callback ends early.
+
+    @property
+    def _left_out(self) -> int:
+        return self._split.start.count_left_out(self._job.epoch_steps) if self._split else 0
+
+    @property
+    def _position(self) -> int:
+        """The trainer's step, if no epoch had ended early."""
+        return int(self._trainer.state.global_step) + self._left_out
+
+    @property
+    def _is_in_past(self) -> bool:
+        """Whether the trainer has yet to skip to the last epoch that has begun early."""
+        return bool(self._split and self._trainer.state.global_step < self._split.start.step)
+
+    def _follow_epochs(self) -> None:
+        """Learn of epochs that have ended early at another site, or before the checkpoint. Collective."""
+        if self._split and self._split.has_epochs:
+            self._split.start.follow(self._attachment.replica.steps)
+
+    def _note_early_end(self) -> None:
+        """Leave out the rest of the epoch if a callback has asked for that, and end the trainer's with the job's."""
+        control = self._trainer.control
+        if not (self._split and self._split.has_epochs) or self._is_behind:
+            return
+        epoch, rest = divmod(self._position, self._job.epoch_steps)
+        if rest and control.should_epoch_stop:
+            self._split.start.record(epoch + 1, self._trainer.state.global_step)
+        control.should_epoch_stop |= bool(self._left_out) and not rest
+
     # Steps that the job has taken without this site.
 
     @property
@@ -154,22 +189,26 @@ class TrainerSite:
         self._skipped += steps
         # The trainer divides its loss by the steps since then.
         setattr(trainer, LAST_LOGGED_STEP, getattr(trainer, LAST_LOGGED_STEP, 0) + steps)
-        trainer.control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
+        trainer.control.should_training_stop |= not self._is_in_past and self._position >= trainer.state.max_steps
 
     def _run_or_skip_epoch(self, run_epoch: Any, *args: Any, **kwargs: Any) -> None:
         arguments = dict(zip(inspect.signature(run_epoch).parameters, args, strict=False)) | kwargs
         self._epoch_arguments = arguments
         trainer = self._trainer
-        end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"]
+        self._follow_epochs()
+        end = (arguments["epoch"] + 1) * arguments["num_update_steps_per_epoch"] - self._left_out
+        if self._left_out and end <= trainer.state.global_step:  # The job has ended this epoch early.
+            return
         while self._attachment.replica.steps < end and self._job.skip_idle_step():
             pass  # The trainer would take an epoch without any batch for the end of its data.
         reached = self._attachment.replica.steps
-        if not (trainer.state.global_step < end <= reached or reached >= trainer.state.max_steps):
+        if not (trainer.state.global_step < end <= reached or reached + self._left_out >= trainer.state.max_steps):
             for shuffler in self._shufflers:
                 shuffler.shuffle(arguments["epoch"])
             if self._split:  # The trainer must not read or reseed its own loader.
                 unread: Any = range(arguments["steps_in_epoch"])
-                arguments["train_dataloader"] = DataLoader(unread)
+                seeds = Generator() if self._split.draws_order else None
+                arguments["train_dataloader"] = DataLoader(unread, generator=seeds)
             self._has_skipped_in_epoch = False
             try:
                 run_epoch(**arguments)
@@ -188,6 +227,7 @@ class TrainerSite:
         if not self._is_behind:
             self._job.skip_idle_step()
         if self._is_behind:
+            self._follow_epochs()
             self._skip(1)
             self._has_skipped_in_epoch = True
             self._end_skipping()
@@ -255,7 +295,7 @@ class TrainerSite:
         is_last = step >= state.max_steps
         has_other_epochs = self._job.epoch_steps != self._job.own.epoch_steps
         if self._split and self._job.epoch_steps and (has_other_epochs or self._skipped):
-            state.epoch = step / self._job.epoch_steps
+            state.epoch = self._position / self._job.epoch_steps
         for action, strategy, every in (
             ("should_log", args.logging_strategy, state.logging_steps),
             ("should_evaluate", args.eval_strategy, state.eval_steps),
@@ -280,6 +320,7 @@ class TrainerSite:
     @contextmanager
     def _deciding(self) -> Iterator[None]:
         trainer = self._trainer
+        self._note_early_end()
         self._share_request()
         if trainer.control.should_evaluate:
             trainer.control.should_evaluate = self._prepare_evaluation()
@@ -294,7 +335,7 @@ class TrainerSite:
         """Let a callback's request to stop hold for all sites, and wait until it does."""
         state = self._trainer.state
         control = self._trainer.control
-        if not (self._has_stopped or state.global_step >= state.max_steps):
+        if not (self._has_stopped or self._position >= state.max_steps):
             self._has_stopped = self._job.decide_stop(wants_stop=control.should_training_stop)
             control.should_training_stop = self._has_stopped
 

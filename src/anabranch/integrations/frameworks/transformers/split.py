@@ -1,7 +1,8 @@
 """Split batches in transformers' `Trainer`.
 
 The Trainer finds the end of a step by counting its microbatches. So it still gets as many entries as it asks for. All
-but the last are padding, and the last is this process's `StepPart`.
+but the last are padding, and the last is this process's `StepPart`. Before transformers 5.27.1, only that count ends a
+step, so a site that has skipped steps pads its short ones too.
 """
 
 import math
@@ -21,12 +22,12 @@ from anabranch.errors import UsageError
 from anabranch.integrations import compat
 from anabranch.integrations.feed.cutting import StepPart
 from anabranch.integrations.feed.recipe import FirstSite, check_one_microbatch, describe_unsplit, propose_recipe
-from anabranch.integrations.feed.source import ExampleSource
+from anabranch.integrations.feed.rows import open_source
 from anabranch.integrations.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.epochs import EpochStart
 from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.integrations.frameworks.transformers.losses import TrainerLosses
-from anabranch.integrations.frameworks.transformers.padding import pad_step
 from anabranch.utils.notices import notice
 
 STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
@@ -34,16 +35,21 @@ STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")
 
 T = TypeVar("T")
 
+_PADDING = object()
 _LOSS_BUCKETS = 24  # Their sums and weights fill one poll. A log of at most this many steps is exact.
 
 
 class TrainerSplit:
-    """The batches and losses of a `trainer` with that `loader`. Construction checks that they can be divided."""
+    """The batches and losses of a `trainer` with that `loader`. Construction checks that they can be divided.
+
+    Attributes:
+        start: The last epoch that has begun early, because a callback has ended the one before.
+    """
 
     def __init__(self, trainer: Any, loader: Any) -> None:
         args = trainer.args
         self._trainer = trainer
-        self._source = ExampleSource(loader, args.world_size)
+        self._source = open_source(loader, args.world_size, args.gradient_accumulation_steps)
         # GRPO compares the completions of each prompt, and cuts a batch of its loader into microbatches itself.
         cuts = 1 if self._source.has_own_batches else max(1, self._source.microbatch // args.train_batch_size)
         group = math.lcm(getattr(trainer, "num_generations", 1), cuts)
@@ -65,6 +71,7 @@ class TrainerSplit:
         """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective."""
         self._job = job
         self._feed = feed
+        self.start = EpochStart(feed.notes)
         args = self._trainer.args
         this_site = FirstSite(
             self._trainer.accelerator.gradient_accumulation_steps, args.world_size, max(1, args.n_gpu)
@@ -78,6 +85,7 @@ class TrainerSplit:
         self._is_like_first = this_site[1:] == first[1:]
         set_loss_divisor(attachment, self._trainer, first.divisor)
         self._losses = TrainerLosses(attachment, self._trainer, feed.processes, first, feed.measured)
+        self._losses.reads_prepared_count = self._own.group > 1
         if self._own.group > 1:
             check_one_microbatch(self._own, self._loader.order.recipe)
         else:
@@ -88,6 +96,16 @@ class TrainerSplit:
         attachment.intercept(self._trainer, "floating_point_ops", _add_over_entry)
         attachment.intercept(self._trainer, compat.COUNT_INPUT_TOKENS, _add_over_entry)
         attachment.wrap(self._trainer, compat.LOG_SAVE_EVALUATE, self._logging)
+
+    @property
+    def draws_order(self) -> bool:
+        """Whether the job itself draws what the trainer's loader would at the start of an epoch."""
+        return self._loader.order.is_own
+
+    @property
+    def has_epochs(self) -> bool:
+        """Whether the trainer's epochs have a known length, of which a callback may leave out the rest."""
+        return bool(self._source.length and self._job.epoch_steps) and not self._feed.is_endless
 
     def get_batches(self, count: int) -> tuple[list[Any], Any]:
         """Return `count` entries for the trainer's next step, and the tokens that it passes to their losses."""
@@ -113,11 +131,16 @@ class TrainerSplit:
         self._feed.count_part(part)
         return part, tokens
 
+    @property
+    def _position(self) -> int:
+        """The number of the trainer's next step, if no epoch had ended early."""
+        return int(self._trainer.state.global_step) + self.start.count_left_out(self._job.epoch_steps)
+
     def _load_whole(self) -> list[Any]:
-        return [each.inputs for each in self._whole_loader.read(0, self._trainer.state.global_step).microbatches]
+        return [each.inputs for each in self._whole_loader.read(0, self._position).microbatches]
 
     def _read_step(self, count: int) -> StepPart:
-        step = self._trainer.state.global_step
+        step = self._position
         if self._own.group == 1:
             return self._loader.read(0, step)
         accumulate = self._trainer.args.gradient_accumulation_steps
@@ -167,6 +190,25 @@ class TrainerSplit:
             totals.update(answer)
         if means := [totals[f"loss {x}"] / totals[f"items {x}"] for x in steps.elements() if totals[f"items {x}"]]:
             compat.set_unlogged_loss(self._trainer, sum(means) / len(means) * steps.total())
+
+
+def pad_step(entries: list[Any], count: int) -> list[Any]:
+    """Return the `entries` of a step, after as much padding as makes them `count`."""
+    return [_PADDING] * (count - len(entries)) + entries
+
+
+def ignore_padding(attachment: Attachment, trainer: Any) -> None:
+    """Keep the padding from the methods of `trainer`, for as long as `attachment` lasts."""
+
+    def train(training_step: Any, model: Any, entry: Any, *args: Any, **kwargs: Any) -> Any:
+        if entry is not _PADDING:
+            return training_step(model, entry, *args, **kwargs)
+        trainer.current_gradient_accumulation_steps -= 1  # The trainer divides its losses by this.
+        return torch.zeros((), device=trainer.args.device)
+
+    attachment.intercept(trainer, "training_step", train)
+    for name in ("floating_point_ops", compat.COUNT_INPUT_TOKENS):
+        attachment.intercept(trainer, name, lambda count, entry: 0 if entry is _PADDING else count(entry))
 
 
 def set_loss_divisor(attachment: Attachment, trainer: Any, divisor: int) -> None:

@@ -22,6 +22,7 @@ from anabranch.sites.log.events import (
     Event,
     Forget,
     Hello,
+    Note,
     Request,
     Vote,
     identify_site_event,
@@ -44,7 +45,7 @@ _RELAY = "relay"  # in place of the ID of a process
 
 # With this limit on what sites can add to a job, it stays so small that they can restore it in one message.
 _MAX_JOB_BYTES = 256 << 10
-_GROWING = (Claim, Enter, Admit, Request, Answer)
+_GROWING = (Claim, Enter, Admit, Request, Answer, Note)
 _MAX_TALLIES = 16
 _ABSENT_SECONDS = 3.0  # after which a site without a connection is forgotten, unless it is a member
 _SILENT_SECONDS = 10.0  # the same for one whose connection is open, unless its own timeout is longer

@@ -1,0 +1,152 @@
+"""Hosted loops with the loaders and the habits of real scripts end with the weights of the script without Anabranch."""
+
+import json
+import shutil
+
+import pytest
+from launched import HERE, LOOPBACK, PYTHON, UNCHECKED, make_starter
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+EXACT = ("--strategy", "allreduce")
+TWO_SITES = ("--try-sites", "2", *EXACT)
+
+
+@pytest.fixture
+def start(request, tmp_path):
+    for place in ("host", "alone"):
+        (tmp_path / place).mkdir()
+        for name in ("real_loops.py", "real_trainers.py"):
+            shutil.copy(HERE / name, tmp_path / place)
+    return make_starter(request, tmp_path)
+
+
+def read_results(folder):
+    return [json.loads(path.read_text()) for path in sorted(folder.glob("**/result-*.json"))]
+
+
+def run_both(start, options, script, names, environment=None):
+    """Return the results of the plain script and of the two sites, and the host's output."""
+    alone = start(script, "plain", *names, place="alone", program=[PYTHON], environment=environment)
+    job = start("host", *options, "--", PYTHON, script, *names, environment=environment)
+    output = " ".join(job.finish().split())
+    alone.finish()
+    sites = read_results(job.folder)
+    assert len(sites) == 2
+    return read_results(alone.folder)[0], sites, output
+
+
+def list_unequal(alone, sites, key="weights", tolerance=1e-9):
+    return [name for name in alone for x in sites if x[name][key] != pytest.approx(alone[name][key], abs=tolerance)]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "shuffled generator weighted subset distributed shuffled+peeks shuffled+pairs",
+        pytest.param("buckets stream workers", marks=pytest.mark.full_only),
+        "wrapper prefetcher subclass homemade ready list",
+    ],
+)
+def test_job_has_the_order_and_the_weights_of_the_plain_script(start, names):
+    alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", names.split())
+    assert list_unequal(alone, sites) == []
+    assert all(sum(x[name]["examples"] for x in sites) == alone[name]["examples"] for name in alone)
+    assert ("each site loads the whole batch" in output) == ("wrapper" in names)
+    assert "replica.mean" in output
+    assert "note:" not in output
+
+
+def test_sites_whose_batches_are_not_aligned_say_so(start):
+    _, _, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", ["unseeded"])
+    assert "are not aligned at step" in output
+
+
+@pytest.mark.full_only
+def test_accelerate_gets_whole_microbatches_and_clips_the_mean(start):
+    names = [f"{kind}+accelerate+clips+contrasts" for kind in ("single", "generator", "ready", "wrapped_single")]
+    alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", names)
+    assert [name for key in ("weights", "norms", "length") for name in list_unequal(alone, sites, key)] == []
+    assert all(0 < x[name]["examples"] < 0.8 * alone[name]["examples"] for name in names for x in sites)
+    assert "note:" not in output
+
+
+@pytest.mark.full_only
+def test_check_finds_a_loop_that_counts_the_batches_of_accelerate_and_the_job_cuts_each(start):
+    alone, sites, output = run_both(start, (*LOOPBACK, *TWO_SITES), "real_loops.py", ["generator+accelerate+counts"])
+    assert list_unequal(alone, sites) == []
+    assert "would be the same" in output
+
+
+@pytest.mark.full_only
+def test_unchecked_loop_that_counts_the_batches_of_accelerate_is_stopped(start):
+    job = start("host", *UNCHECKED, *TWO_SITES, "--", PYTHON, "real_loops.py", "generator+accelerate+counts")
+    assert "has not stepped when Accelerate told it to" in " ".join(job.finish(1).split())
+
+
+def test_loop_clips_the_mean_after_its_last_pass_and_its_own_gradients_before(start):
+    names = ["shuffled+clips", "generator+clips+accumulates", "generator+clips_each+accumulates"]
+    alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", names)
+    assert set(list_unequal(alone, sites)) == {names[2]}
+    assert list_unequal(alone, sites, "norms") == []
+    assert sites[0][names[2]]["weights"] == sites[1][names[2]]["weights"]
+    assert output.count("note:") == output.count("clips before the last backward pass") == 1
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize("name", ["shuffled", "generator", "wrapper", "single+accelerate+clips"])
+def test_late_site_and_resume_keep_the_order(start, name):
+    command = ("--", PYTHON, "real_loops.py", f"{name}+saves")
+    epochs = {"EPOCHS": "40"}
+    alone = start(*command[2:], "plain", place="alone", program=[PYTHON], environment=epochs)
+    start("host", *UNCHECKED, *EXACT, *command, environment=epochs | {"STOP_AT": "15"}).finish(5)
+    job = start("host", *command, environment=epochs | {"WAIT_AT": "20"})
+    token = job.read_token()
+    job.await_text("waiting")
+    friend = start("join", token, *command, place="alone", environment=epochs)
+    outputs = [run.finish() for run in (job, friend, alone)]
+    results = [*read_results(job.folder), *read_results(alone.folder)]
+    assert len(results) == 3
+    assert list_unequal(results[0], results) == []
+    assert all(x[command[-1]]["examples"] for x in results)
+    assert "not aligned" not in "".join(outputs)
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize(
+    "names",
+    [
+        "lightning lightning+workers lightning+wrapped lightning+reloads lightning+ends lightning+ends+accumulates",
+        "trainer+ends trainer+by_length grpo+dapo grpo+grpo grpo+dapo+accumulates",
+    ],
+)
+def test_trainers_keep_their_own_course(start, names):
+    alone, sites, _ = run_both(start, (*UNCHECKED, *TWO_SITES), "real_trainers.py", names.split())
+    assert list_unequal(alone, sites, "steps") == []
+    assert list_unequal(alone, sites, tolerance=2e-6) == []
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize("name", ["lightning+reloads", "lightning+ends", "trainer+ends"])
+def test_late_trainer_finds_its_place_after_unusual_epochs(start, name):
+    command = ("--", PYTHON, "real_trainers.py", name)
+    epochs = {"EPOCHS": "100"}
+    alone = start(*command[2:], "plain", place="alone", program=[PYTHON], environment=epochs)
+    job = start("host", *UNCHECKED, *EXACT, *command, environment=epochs | {"WAIT_AT": "7"})
+    token = job.read_token()
+    job.await_text("waiting")
+    friend = start("join", token, *command, place="alone", environment=epochs)
+    for run in (job, friend, alone):
+        run.finish()
+    results = [*read_results(job.folder), *read_results(alone.folder)]
+    assert len(results) == 3
+    assert list_unequal(results[0], results, "steps") == []
+    assert list_unequal(results[0], results, tolerance=1e-5) == []
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize(("name", "owner"), [("lightning+unfreezes", "Module"), ("trainer+unfreezes", "Callback")])
+def test_hook_that_will_unfreeze_layers_is_refused_before_the_job(start, name, owner):
+    output = " ".join(start("host", *LOOPBACK, "--", PYTHON, "real_trainers.py", name).finish(2).split())
+    assert f"{owner} would unfreeze layers in epoch 2" in output
+    assert "has not begun" in output
