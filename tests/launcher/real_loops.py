@@ -1,4 +1,4 @@
-"""Loops and loaders as people write them. `real_loops.py [plain] NAME...` trains each in turn, and writes its result."""
+"""Loops and loaders as people write them. `real_loops.py [plain] NAME...` trains each, and writes its result."""
 
 import json
 import os

@@ -55,6 +55,7 @@ def iter_lightning_moments(trainer: Any, epochs: int | None, steps: int) -> Iter
     progress = trainer.fit_loop.epoch_progress.current
     for epoch in range(epochs if epochs and epochs > 0 else min(steps, _MAX_EPOCHS)) if owners else ():
         progress.processed = epoch
+        progress.completed = epoch
         for owner, arguments in owners:
             for hook in (owner.on_train_epoch_start, owner.on_train_epoch_end):
                 yield f"in epoch {epoch}", owner, partial(hook, *arguments)

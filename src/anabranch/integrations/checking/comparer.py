@@ -26,6 +26,7 @@ _FIRST_DISTANCE = 0.01
 _MAX_DISTANCE = 0.5
 _MAX_GROWTH = 30
 _PROBES = 2
+_AT_START = 2  # the batches that are compared before any timed step has moved the weights
 _SUSPICIOUS_GROWTH = 10  # of the difference, from the weights at the start to the moved ones
 _LEAST_SUSPICIOUS = 3e-5
 _REPRODUCED_FRACTION = 0.3  # of a difference, by which it may change if it is no rounding
@@ -112,7 +113,7 @@ class Comparer:
         far above that of the earlier batches and is no rounding.
         """
         evidence = self.evidence
-        rounding = max((evidence.relate(each).difference for each in evidence.batches), default=1.0)
+        rounding = max((evidence.relate(each).difference for each in evidence.batches[:_AT_START]), default=1.0)
         limit = max(_LEAST_SUSPICIOUS, _SUSPICIOUS_GROWTH * rounding)
         distance = yield from self._find_distance(start, division)
         for each in (distance, -distance):  # A divergence that is clamped at zero may count only in one direction.

@@ -140,7 +140,8 @@ class Course:
         counts = (
             [share.unit, share.batch - share.unit] if self._has_microbatches else divide_equally(share, MACHINES[-1])
         )
-        last = yield from self._take_step(counts, 0, Request(0))
+        # The first comparisons show the rounding, so no term may have grown from zero by then.
+        last = yield from self._take_step(counts, 0, Request(0, is_undone=True))
         self._step_batches = last.batches
         self._lag = math.ceil(first.batches / last.batches) - 1  # Its first step has also drawn for later ones.
 
@@ -277,6 +278,12 @@ class Course:
         """Leave the findings so far, in case the loop cannot take another step."""
         if self._processes.rank == 0 and self.has_verdict:
             self._make_report().write(self._hosted)
+
+    def note_missing_file(self) -> None:
+        """Note that the program has tried to save before any verdict, and may now fail for lack of that file."""
+        if self._processes.rank == 0 and not self.has_verdict:
+            cause = "The program has saved its model before a batch had been compared, and a check writes no such file."
+            replace(self._make_report(), cause=cause, remedy="Check it with longer epochs.").write(self._hosted)
 
     def note_pause(self, doing: str) -> None:
         """Note that the loop is `doing` something in which it may end or fail, whatever its part of a batch is."""

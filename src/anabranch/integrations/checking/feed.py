@@ -130,7 +130,7 @@ class CheckedFeed(SplitFeed):
             self._is_waiting = True
             watch_losses(self._note_loss)
             stop_schedulers()
-            replace_saving(self._end_if_known)
+            replace_saving(self._skip_saving)
             protect_files(process.began, Path(HostedSite.read().receipts), self._end_before_loss)
         return loader
 
@@ -152,6 +152,10 @@ class CheckedFeed(SplitFeed):
     def _end_if_known(self) -> None:
         if self.course.has_verdict and not self.course.comparer.is_trying:
             self.course.end()
+
+    def _skip_saving(self) -> None:
+        self._end_if_known()
+        self.course.note_missing_file()
 
     def _end_before_loss(self, path: Path) -> None:
         self._end_if_known()
@@ -224,8 +228,8 @@ class CheckedFeed(SplitFeed):
         self._steps = 0
         if self._request.is_compared:
             self._module.zero_grad(set_to_none=True)
-            self._restore_weights()
-            self._alter()
+        self._restore_weights()
+        self._alter()
         self._began = self._read_clock()
         self._ended = 0.0
 
@@ -255,7 +259,7 @@ class CheckedFeed(SplitFeed):
 
     def _restore_weights(self) -> None:
         """Give a compared step the weights that it has asked for, whatever has happened to them since."""
-        if not self._request.is_compared:
+        if not (self._request.is_compared or self._request.is_undone):
             return
         self._preserving.close()
         self._preserving.enter_context(preserving(self._module, on_host=True))

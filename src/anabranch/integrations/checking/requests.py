@@ -34,13 +34,14 @@ class Request(NamedTuple):
     """A step on the batches from the number `start`, with the present share.
 
     Attributes:
-        is_compared: Whether it samples its gradients, and leaves the weights as they were. Only then do the last four
-            attributes count.
+        is_compared: Whether it samples its gradients, and leaves the weights as they were. Only then do `noise` and
+            the three attributes after it count.
         rule: The way in which a user's own loop weights its part. If that is unknown, it goes by what its loss shows.
         noise: The way in which it gets its random numbers.
         is_silenced: Whether dropout and batch statistics are off.
         sets_direction: Whether its gradient gives the direction in which later steps move the weights.
         distance: How far each weight moves in that direction before the step, over the weights' root mean square.
+        is_undone: Whether it leaves the weights as they were, even if it is not compared.
     """
 
     start: int
@@ -50,6 +51,7 @@ class Request(NamedTuple):
     is_silenced: bool = True
     sets_direction: bool = False
     distance: float = 0.0
+    is_undone: bool = False
 
 
 class Gradient(NamedTuple):

@@ -60,7 +60,7 @@ class JobNotes:
 
     Attributes:
         is_writer: Whether this process's texts hold, because it is the first of the job's first site.
-        has_restored_generators: Whether the site's checkpoint restores its global generators in a way of its own.
+        has_restored_torch: Whether the site's checkpoint restores torch's global generator in a way of its own.
     """
 
     def __init__(self, sites: ElasticGroup | None, *, is_first_site: bool) -> None:
@@ -69,7 +69,7 @@ class JobNotes:
         self._own = set[tuple[str, str]]()  # those that this site has written, or loaded from its own checkpoint
         self._readers = dict[str, Callable[[], str]]()
         self._saved = dict[str, str]()
-        self.has_restored_generators = False
+        self.has_restored_torch = False
         self.is_writer = is_first_site and not (sites and sites.membership.processes.rank)
         if sites and is_first_site:
             sites.membership.become_writer()
@@ -89,6 +89,11 @@ class JobNotes:
         self._keep(topic, label, text)
         if self._membership:
             self._membership.post_note(f"{topic}: {label}", text)
+
+    def wait(self, topic: str, label: str) -> None:
+        """Wait until the writer has posted such a text, or has reached its next round without one."""
+        if self._membership:
+            self._membership.agree_on_note(f"{topic}: {label}", "")
 
     def list_texts(self, topic: str) -> dict[str, str]:
         """Return the texts on `topic` that this site has or that the job offers now, by their labels."""

@@ -152,7 +152,7 @@ class JobOrder:
         if not self._is_first(turn):
             source.start_workers()
         if saved := notes.take_saved(self.topic):
-            self._state.adopt(saved, with_global=not notes.has_restored_generators, with_epochs=False)
+            self._state.adopt(saved, with_torch=not notes.has_restored_torch, with_epochs=False)
         if self.recipe.seed != source.seed % SEEDS:
             source.shift_seeds(self.recipe.seed)
         source.follow_epoch()

@@ -63,13 +63,14 @@ class PassState:
             self._private = list(map(_read, self._global))
             _write_all(self._global, own)
 
-    def adopt(self, text: str, *, with_global: bool = True, with_epochs: bool = True) -> None:
-        """Give the loader's generators the state with that `text`, by default `with_global` ones and `with_epochs`."""
+    def adopt(self, text: str, *, with_torch: bool = True, with_epochs: bool = True) -> None:
+        """Give all generators the state with that `text`, by default `with_torch`'s global one and `with_epochs`."""
         # It comes from another machine. If it does not fit, the sites notice that their batches differ.
         with suppress(ValueError, TypeError, LookupError, RuntimeError, ArithmeticError, zlib.error):
             content = zlib.decompressobj().decompress(base64.b64decode(text), _MAX_BYTES)
             global_states, own_states, epochs = json.loads(content)
-            _write_all(self._global, global_states if with_global else ())
+            first = 0 if with_torch else 1
+            _write_all(self._global[first:], global_states[first:])
             _write_all(self._list_own(), own_states)
             for counter, epoch in zip(self._list_counters(), epochs if with_epochs else (), strict=False):
                 if counter.epoch != epoch:

@@ -33,6 +33,10 @@ class EpochStart:
         starts = [(int(epoch), int(step)) for epoch, step in texts if epoch.isdecimal() and step.isdecimal()]
         self.record(*max((start for start in starts if start[1] <= steps), default=(0, 0)))
 
+    def await_end(self, epoch: int) -> None:
+        """Wait until it is known whether a callback has ended the `epoch` in the step that was skipped. Collective."""
+        self._notes.wait(_TOPIC, str(epoch + 1))
+
     def locate(self, step: int) -> tuple[int, int]:
         """Return the number of an epoch, and the steps from its start to `step`, which may reach into later ones."""
         return self.epoch, max(0, step - self.step)

@@ -214,7 +214,7 @@ class LoopCheckpoints:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
         set_random_states(content["random"], self._device)
         if self._setup.split:
-            self._setup.split.notes.has_restored_generators = True
+            self._setup.split.notes.has_restored_torch = True
         if self._progress.passes.lengths:
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:

@@ -125,7 +125,10 @@ class Polling:
         return recipe
 
     def agree_on_note(self, topic: str, own: str) -> str:
-        """Return the text of the job's note on `topic`. That is this site's `own` if no other is going to post one."""
+        """Return the text of the job's note on `topic`. If no other site is going to post one, it is this one's `own`.
+
+        An empty one is not posted.
+        """
         client = self._client
         self._noted.append(topic)
         job = client.job or Job()
@@ -137,7 +140,7 @@ class Polling:
                     return job.notes[topic].text
                 if waited < self._limit / 2 and self._may_get_note(job):
                     continue
-                if self._peers.site not in job.members:
+                if not own or self._peers.site not in job.members:
                     break
                 self.post_note(topic, own)
                 if len(job.members) == 1:

@@ -8,8 +8,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
-from torch import Generator, Tensor
-from torch.utils.data import DataLoader
+from torch import Tensor
 from transformers import EarlyStoppingCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
@@ -165,6 +164,15 @@ class TrainerSite:
         if self._split and self._split.has_epochs:
             self._split.start.follow(self._attachment.replica.steps)
 
+    def _follow_skipped_step(self) -> None:
+        """In a job whose epochs end early, find out whether the last step that was skipped has ended one."""
+        if not (self._split and self._left_out) or self._is_behind:
+            return
+        if self._job.is_exact and self._position % self._job.epoch_steps:
+            self._split.start.await_end(self._position // self._job.epoch_steps)
+        self._follow_epochs()
+        self._trainer.control.should_training_stop |= self._position >= self._trainer.state.max_steps
+
     def _note_early_end(self) -> None:
         """Leave out the rest of the epoch if a callback has asked for that, and end the trainer's with the job's."""
         control = self._trainer.control
@@ -205,10 +213,8 @@ class TrainerSite:
         if not (trainer.state.global_step < end <= reached or reached + self._left_out >= trainer.state.max_steps):
             for shuffler in self._shufflers:
                 shuffler.shuffle(arguments["epoch"])
-            if self._split:  # The trainer must not read or reseed its own loader.
-                unread: Any = range(arguments["steps_in_epoch"])
-                seeds = Generator() if self._split.draws_order else None
-                arguments["train_dataloader"] = DataLoader(unread, generator=seeds)
+            if self._split:
+                arguments["train_dataloader"] = self._split.make_unread_loader(arguments["steps_in_epoch"])
             self._has_skipped_in_epoch = False
             try:
                 run_epoch(**arguments)
@@ -226,10 +232,12 @@ class TrainerSite:
         batches: Any = None if self._split else get_batches(*args, **kwargs)
         if not self._is_behind:
             self._job.skip_idle_step()
-        if self._is_behind:
+        if self._is_behind or self._trainer.args.world_size == 1:  # Several processes would wait for each other.
             self._follow_epochs()
+        if self._is_behind:
             self._skip(1)
             self._has_skipped_in_epoch = True
+            self._follow_skipped_step()
             self._end_skipping()
             return [], None
         if self._trainer.control.should_training_stop:

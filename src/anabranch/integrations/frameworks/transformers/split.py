@@ -17,6 +17,7 @@ import torch
 import transformers
 from packaging.version import Version
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.integrations import compat
@@ -97,10 +98,12 @@ class TrainerSplit:
         attachment.intercept(self._trainer, compat.COUNT_INPUT_TOKENS, _add_over_entry)
         attachment.wrap(self._trainer, compat.LOG_SAVE_EVALUATE, self._logging)
 
-    @property
-    def draws_order(self) -> bool:
-        """Whether the job itself draws what the trainer's loader would at the start of an epoch."""
-        return self._loader.order.is_own
+    def make_unread_loader(self, length: int) -> DataLoader[Any]:
+        """Return a loader of that `length` for the trainer, which must not read or reseed its own."""
+        unread: Any = range(length)
+        # It draws a seed as the trainer's own would. A check would take that for noise of the last step.
+        is_drawn = self._loader.order.is_own or self._feed.is_endless
+        return DataLoader(unread, generator=torch.Generator() if is_drawn else None)
 
     @property
     def has_epochs(self) -> bool:
