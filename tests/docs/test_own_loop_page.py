@@ -9,12 +9,12 @@ from running import Ran
 PAGE = "docs/own-loop.md"
 
 
-def test_two_sites_say_that_they_reshuffle_and_end_near_the_loss_of_the_script_alone(ran: Ran) -> None:
+def test_two_sites_end_with_the_loss_of_the_script_alone(ran: Ran) -> None:
     alone = ran.python_results()[0].output
     together = " ".join((ran.folder / ".anabranch/job-1/site2/output.log").read_text().split())
-    assert "split each batch of 20 examples by their speeds. They shuffle in an order of their own" in together
+    assert "split each batch of 20 examples by their speeds." in together
     own, shared = (float(re.findall(r"final loss (\S+)", output)[0]) for output in (alone, together))
-    assert shared == pytest.approx(own, rel=0.05)
+    assert shared == pytest.approx(own, abs=1.5e-4)  # The last printed digit may be rounded the other way.
 
 
 def test_converted_loop_saves_an_accurate_model_under_torchrun(ran: Ran) -> None:

@@ -1,6 +1,7 @@
 """Hosted loops with the loaders and the habits of real scripts end with the weights of the script without Anabranch."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -150,3 +151,69 @@ def test_hook_that_will_unfreeze_layers_is_refused_before_the_job(start, name, o
     output = " ".join(start("host", *LOOPBACK, "--", PYTHON, "real_trainers.py", name).finish(2).split())
     assert f"{owner} would unfreeze layers in epoch 2" in output
     assert "has not begun" in output
+
+
+MANUAL_PAUSES = """
+        if replica.steps == int(os.environ.get("STOP_AT", -1)):
+            raise SystemExit(5)
+        if replica.size == 1 and "WAITS" in os.environ:
+            print("waiting", flush=True)
+            time.sleep(0.25)
+        optimizer.zero_grad()"""
+MANUAL_RESULT = """
+weights = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+open(f"result-{os.getpid()}.json", "w").write(json.dumps({"manual": {"weights": weights}}))
+"""
+
+
+@pytest.mark.full_only
+def test_loop_of_the_manual_has_its_lone_weights_after_a_resume_and_with_a_late_site(start, tmp_path):
+    page = (HERE.parents[1] / "docs/own-loop.md").read_text()
+    script = "import json, os, time\n" + re.search(r"# two_sites.py\n(.*?)```", page, re.DOTALL)[1] + MANUAL_RESULT
+    (tmp_path / "alone/added.py").write_text(script)
+    (tmp_path / "alone/plain.py").write_text(re.sub(r".*# added.*\n", "", script))
+    site = script.replace("\n        optimizer.zero_grad()", MANUAL_PAUSES).replace(
+        "optimizer)", 'optimizer, out="run")'
+    )
+    for place in ("host", "alone"):
+        (tmp_path / place / "hosted.py").write_text(site)
+    command = ("--", PYTHON, "hosted.py")
+    runs = [start(name, place="alone", program=[PYTHON]) for name in ("added.py", "plain.py")]
+    start("host", *UNCHECKED, *EXACT, *command, environment={"STOP_AT": "30"}).finish(5)
+    job = start("host", *command, environment={"WAITS": "1"})
+    token = job.read_token()
+    job.await_text("waiting")
+    for run in (start("join", token, *command, place="alone"), job, *runs):
+        run.finish()
+    assert "Resuming from step 30" in job.output
+    assert "Site site2 has joined" in job.output
+    results = [*read_results(job.folder), *read_results(tmp_path / "alone")]
+    assert len(results) == 4
+    assert list_unequal(results[0], results, tolerance=2e-6) == []
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize(("last_line", "is_told"), [("", True), ("save()", False)])
+def test_model_that_was_last_saved_before_the_last_round_of_local_steps_is_named(start, tmp_path, last_line, is_told):
+    (tmp_path / "host/saving.py").write_text(SAVING + last_line)
+    job = start("host", *UNCHECKED, "--try-sites", "2", "--strategy", "auto --every 5", "--", PYTHON, "saving.py")
+    assert ("last saved its model at step 24" in " ".join(job.finish().split())) == is_told
+
+
+SAVING = """
+import os, anabranch, torch
+from safetensors.torch import save_file
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+save = lambda: save_file({name: x.clone() for name, x in model.state_dict().items()}, f"{os.getpid()}.safetensors")
+replica = anabranch.spread(model, optimizer)
+loader = replica.prepare(torch.utils.data.DataLoader(torch.randn(96, 4), 8))
+for epoch in range(2):
+    for x in loader:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+    save()
+replica.finish()
+torch.save({"loss": torch.zeros(3)}, f"{os.getpid()}.pt")
+"""

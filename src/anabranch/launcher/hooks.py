@@ -30,7 +30,7 @@ def patch_module(module: ModuleType) -> None:
     hosted = HostedSite.read()
     _route_messages()
     if module.__name__ == "torch":
-        loops.patch_torch(module)
+        loops.patch_torch()
         if hosted.check:
             _note_new_folders()
         if not hosted.allows_other_steps:
@@ -45,7 +45,7 @@ def patch_module(module: ModuleType) -> None:
     from anabranch.launcher import trainers
 
     if module.__name__ == "safetensors.torch":
-        loops.patch_safetensors(module)
+        loops.patch_safetensors()
     elif module.__name__ == "accelerate.accelerator":
         loops.patch_accelerator(module)
     elif module.__name__ == "transformers.trainer":

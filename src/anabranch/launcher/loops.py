@@ -12,19 +12,23 @@ from typing import Any
 from anabranch.utils.hosted_site import ClipCall, process
 
 
-def patch_torch(torch: ModuleType) -> None:
+def patch_torch() -> None:
     """Let a site's loop see the calls of torch's clipping functions and of `torch.save`."""
-    utils = torch.nn.utils
+    import torch
+    from torch.nn import utils
+
     utils.clip_grad_norm_ = _watch_clipping(utils.clip_grad_norm_, "max_norm")
     utils.clip_grad_value_ = _watch_clipping(utils.clip_grad_value_, "clip_value")
     utils.clip_grad.clip_grad_norm_ = utils.clip_grad_norm_
     utils.clip_grad.clip_grad_value_ = utils.clip_grad_value_
-    torch.save = _watch_saving(torch.save)  # type: ignore[attr-defined]
+    torch.save = _watch_saving(torch.save)
 
 
-def patch_safetensors(module: ModuleType) -> None:
-    """Let it see the calls of `save_file` in this `module`."""
-    module.save_file = _watch_saving(module.save_file)  # type: ignore[attr-defined]
+def patch_safetensors() -> None:
+    """Let it see the calls of `save_file` in `safetensors.torch`."""
+    from safetensors import torch as safetensors_torch
+
+    safetensors_torch.save_file = _watch_saving(safetensors_torch.save_file)
 
 
 def patch_accelerator(module: ModuleType) -> None:

@@ -2,25 +2,27 @@
 
 Each loop has one `Feed`. Nothing here knows the optimizer, or the framework that runs the loop.
 
-    base.py              what a loop asks of its feed
-    own_feed.py          the feed of a worker that adds batches of its own
-      own_order.py       its order of the data
-    split_feed.py        the feed of a site that takes a share of each of the job's batches
-      recipe.py          the batch and the seed on which the sites agree
-      source.py          the examples behind a loader
-      job_order.py       the job's batches of those
-      cutting.py         the cut of a batch into microbatches, and their weights
-      part_loader.py     the loading of those
-      split_order.py     their passes in a user's own loop
-      reduction.py       what a loss was divided by
-      weighing.py        the correction of the weights by that
-      gradient_weight.py the hooks that apply a weight
-      part_check.py      a trainer's comparison of a microbatch with its parts
-      measured.py        what the job's check or another site has measured
-      loop_losses.py     the losses of a step of a user's own loop
-      loop_reading.py    the meaning of each
-      backward.py        the hook that sees those
-      backward_probe.py  what the loop's own hooks do to their gradients
-    samplers.py          the conventions of torch's loaders
-    accelerate.py        those of Accelerate's
+A trainer's batch takes this way:
+
+    split_feed.py   agrees with the other sites on the batch, as a `Recipe` of `recipe.py`, and counts each step
+    source.py       finds the examples behind the trainer's loader
+    part_loader.py  draws the job's next batch of those, and loads this process's part of it
+    cutting.py      cuts that part into microbatches, and weights them by their examples
+    weighing.py     corrects each weight by what the loss was divided by, and applies it to the gradient
+
+Those ask:
+
+    loaders.py      for the conventions of the loaders of torch and Accelerate
+    rows.py         for the rows of a loader that shows only finished batches
+    pass_state.py   for the random state that gives a pass the order of the lone run
+    notes.py        for that state, and for what the job's check has measured
+    digests.py      whether the sites have the same data and the same batch
+    reduction.py    what a loss was divided by
+    part_check.py   whether the parts of a trainer's microbatch add up, if no check has measured that
+
+A user's own loop gets its parts from `loop_order.py`. `backward.py` sees its losses, `loop_reading.py` tells the
+meaning of each, and `loop_losses.py` weights those of a step.
+
+A worker that adds batches of its own has the feed in `own_feed.py`, and the order in `own_order.py`. `base.py` has the
+interface of both kinds of feed.
 """
