@@ -10,6 +10,7 @@ import tyro
 
 from anabranch.errors import StorageError, UsageError
 from anabranch.launcher.folder import JobFolder
+from anabranch.launcher.jobs import find_meant_job
 from anabranch.sites.transport.addresses import check_address
 from anabranch.sites.transport.relay.keys import KeyFolder, check_name
 from anabranch.utils.command_line import parse_options
@@ -35,6 +36,8 @@ class Arguments:
     """Make a token that can only read the status of the job."""
     address: Annotated[str | None, tyro.conf.arg(metavar="HOST:PORT")] = None
     """Address at which this site reaches the coordinator. The token then holds it, and the site needs no --join."""
+    job: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
+    """The number of the job of `anabranch host`, if this folder has several. Default: the running one."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -42,8 +45,7 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_options(Arguments, arguments, "anabranch invite", DESCRIPTION)
     check_name(options.name)
     address = None if options.address is None else check_address(options.address)
-    keys = find_keys(options.keys)
-    job = JobFolder.find_newest() if options.keys is None else None
+    keys, job = find_keys(options.keys, options.job)
     if keys.prepare():
         notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
     if any(each.name == options.name for each in keys.list_invitations()):
@@ -60,15 +62,17 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def find_keys(folder: str | None) -> KeyFolder:
-    """Return the keys in the `folder` that the user has passed as --keys, or else those of the last job of `host`."""
+def find_keys(folder: str | None, number: int | None) -> tuple[KeyFolder, JobFolder | None]:
+    """Return the keys in the `folder` of --keys, or else the job of `host` that --job `number` means, with its keys."""
+    if folder and number is not None:
+        raise UsageError("--keys cannot be combined with --job. Remove one of them.")
     if folder:
-        return KeyFolder(Path(folder))
-    if folder is not None or (job := JobFolder.find_newest()) is None:
+        return KeyFolder(Path(folder)), None
+    if folder is not None or (job := find_meant_job(number)) is None:
         raise UsageError(
             "--keys is missing. Pass the directory that `anabranch coordinator --keys` uses, or run this in the folder "
             "of `anabranch host`."
         )
     if job.read().token_file:
         raise UsageError("This folder's job uses a coordinator that runs elsewhere. Run this there, with its --keys.")
-    return job.keys
+    return job.keys, job

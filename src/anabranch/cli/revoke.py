@@ -25,11 +25,14 @@ class Arguments:
     """The name that was passed to `anabranch invite`."""
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
     """The directory that `anabranch coordinator --keys` uses. Default: that of this folder's `anabranch host`."""
+    job: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
+    """The number of the job of `anabranch host`, if this folder has several. Default: the running one."""
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch revoke` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch revoke", DESCRIPTION)
-    count = find_keys(options.keys).revoke(options.name)
+    keys, _ = find_keys(options.keys, options.job)
+    count = keys.revoke(options.name)
     print_wrapped(f"Revoked {format_count(count, 'token')} of {options.name}.")
     return 0

@@ -12,7 +12,8 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.launcher.folder import JobFolder
+from anabranch.launcher.folder import JobFolder, SiteFolder
+from anabranch.launcher.jobs import find_meant_job
 from anabranch.sites.log.job import Job
 from anabranch.sites.log.pace import describe_batches
 from anabranch.sites.monitoring.monitor import (
@@ -27,7 +28,7 @@ from anabranch.sites.monitoring.monitor import (
 from anabranch.sites.transport.relay.reaching import find_token_address
 from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, is_token_file
 from anabranch.utils.command_line import parse_options
-from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
+from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, shell_quote, wrap_lines
 from anabranch.utils.output import print_lines
 
 DESCRIPTION = """\
@@ -46,11 +47,13 @@ class Arguments:
 
     address: Annotated[str | None, tyro.conf.Positional, tyro.conf.arg(metavar="ADDRESS")] = None
     """The coordinator's address: https://HOST:PORT, or HOST:PORT for one without keys. Default: the token's.
-    A token's file may stand in its place. Without either, it shows the job of this folder's `anabranch host`."""
+    A token's file may stand in its place. Without either, it shows the job of this folder's `host` or `join`."""
     token_file: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """File with a token from `anabranch invite`, for an https:// address. Default: the variable ANABRANCH_TOKEN."""
     json: bool = False
     """Print the status as JSON."""
+    job: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
+    """The number of the job of `anabranch host`, if this folder has several. Default: the running one."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -59,13 +62,28 @@ def main(arguments: Sequence[str]) -> int:
     if options.address and options.token_file is None and is_token_file(options.address):
         options = dataclasses.replace(options, address=None, token_file=options.address)
     is_bare = not (options.address or options.token_file or os.environ.get(TOKEN))
-    if is_bare and (job := JobFolder.find_newest()):
+    if options.job is not None and not is_bare:
+        raise UsageError("--job is for a job of this folder, so it takes no address or token. Remove one of them.")
+    sites = SiteFolder.list_joined() if is_bare and options.job is None else []
+    running = [site for site in sites if site.is_running()]
+    is_guest = running and not any(job.is_running() for job in JobFolder.list_all())
+    if is_bare and not is_guest and (job := find_meant_job(options.job)):
         return _print_status(_fetch_from_host(job), options)
+    if sites:
+        options = dataclasses.replace(options, token_file=_choose_token_file(running or sites))
     address = options.address or find_token_address(token_file=options.token_file)
     if address is None:
         raise UsageError("`anabranch status` needs ADDRESS, or a token that has one. Run `anabranch status -h`.")
     relay = find_relay(address, token_file=options.token_file)
     return _print_status(_fetch_from_relay(relay) if relay else _fetch_from_store(address), options)
+
+
+def _choose_token_file(sites: Sequence[SiteFolder]) -> str:
+    sites = [site for site in sites if site.read_run()] or sites
+    if len(sites) > 1:
+        commands = "".join(f"\n  anabranch status {shell_quote(site.token_file)}" for site in sites)
+        raise UsageError(f"This folder has joined several jobs. Run one of these:{commands}")
+    return str(sites[0].token_file)
 
 
 def _print_status(status: Status, options: Arguments) -> int:
@@ -82,7 +100,9 @@ def _fetch_from_host(job: JobFolder) -> Status:
     except CommunicationError:
         if (record := job.read()).token_file:
             raise
-        state = "has finished" if record.state == "finished" else "is not running. Its `anabranch host` resumes it"
+        place = f"has stopped at step {record.step:,}" if record.step else ""
+        state = " and ".join(filter(None, ["is not running", place])) + ". Its `anabranch host` resumes it"
+        state = "has finished" if record.state == "finished" else state
         raise CommunicationError(f"This folder's job {state}. Its logs are in {job.path}.") from None
 
 

@@ -63,9 +63,13 @@ def main(arguments: Sequence[str]) -> int:
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
         process.open_sites += 1
     if options.run.backup is None:
-        return _train(arguments, options)
-    with _restoring(arguments, options) as completed:
-        return _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
+        code = _train(arguments, options)
+    else:
+        with _restoring(arguments, options) as completed:
+            code = _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
+    if is_hosted() and not code:
+        HostedSite.read().withdraw_receipt("unfinished")
+    return code
 
 
 def _train(arguments: Sequence[str], options: TrainArguments) -> int:
@@ -113,6 +117,7 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
     if is_hosted():
         note_checkpoint(resumed or str(config.run.out))
         HostedSite.read().leave_receipt("joined")
+        HostedSite.read().leave_receipt("unfinished")
     rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
     command = ["train", *rank_arguments, "--backend", config.parallel.world]
     if launcher := make_launcher(config):

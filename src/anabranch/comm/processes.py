@@ -2,7 +2,6 @@
 
 import importlib
 import json
-import os
 import sys
 import time
 import traceback
@@ -23,7 +22,9 @@ from anabranch.errors import (
     UsageError,
     flag,
 )
+from anabranch.utils.launch_info import JOIN_SECONDS as JOIN_SECONDS
 from anabranch.utils.launch_info import check_process_backends, count_process_group_ranks, count_torchrun_ranks
+from anabranch.utils.launch_info import read_join_seconds as read_join_seconds
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Comm
@@ -32,10 +33,6 @@ if TYPE_CHECKING:
 PROCESS_BACKENDS = ("mpi", "torch")
 
 
-JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
-"""Name of the environment variable that sets how many seconds a rank waits for the others to join."""
-
-_DEFAULT_JOIN_SECONDS = 1800.0  # The default timeout of torch.distributed.
 _NOTICE_SECONDS = 120.0  # A notice is printed after waiting this long.
 _SHARED_ERRORS = {kind.__name__: kind for kind in (UsageError, DataError, DivergedError, StorageError, CheckpointError)}
 
@@ -144,16 +141,6 @@ def _serialize_error(error: BaseException, rank: int) -> str:
     kind = type(error).__name__
     message = error.marked if isinstance(error, AnabranchError) else f"{kind}: {error}"
     return json.dumps([kind, f"{message} (rank {rank})" if getattr(error, "of_rank", None) is None else message])
-
-
-def read_join_seconds(default: float | None = None) -> float:
-    """Return the seconds that a rank waits for others to join."""
-    try:
-        return float(os.environ.get(JOIN_SECONDS, default or _DEFAULT_JOIN_SECONDS))
-    except ValueError:
-        raise UsageError(
-            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
-        ) from None
 
 
 def await_ranks(absent: Callable[[], str], timeout: float | None = None) -> None:

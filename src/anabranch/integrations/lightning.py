@@ -140,13 +140,13 @@ class SpreadCallback(Callback):
             self._attachment.abort(exception)
 
 
-def _gather(content: bytes, trainer: Trainer) -> list[Tensor]:
+def _gather(content: bytearray, trainer: Trainer) -> list[Tensor]:
     """Return every rank's `content` as a uint8 tensor on rank 0, and an empty list on the other ranks. Collective.
 
     It uses the trainer's process group, which is still open after training.
     """
     device = trainer.strategy.root_device
-    states = [torch.frombuffer(bytearray(content), dtype=torch.uint8)]
+    states = [torch.frombuffer(content, dtype=torch.uint8)]
     length = torch.tensor([len(content)], device=device)
     if trainer.global_rank:
         dist.send(length, 0)

@@ -23,10 +23,12 @@ from anabranch.utils.launch_info import HOSTED, is_hosted
 from anabranch.utils.platforms import (
     FORWARDED_SIGNALS,
     IS_WINDOWS,
+    SIGHUP,
     SIGKILL,
     bind_windows_tree,
     delete_tree,
     find_tree,
+    interrupt_on_console_close,
     share_suspension,
     signal_process,
     signal_tree,
@@ -191,6 +193,17 @@ class Command:
         """The ID of the command's first process."""
         return self._process.pid
 
+    @property
+    def has_joined(self) -> bool:
+        """Whether the command has been a site."""
+        return self.hosted.has_receipt("joined")
+
+    def has_finished_training(self) -> bool:
+        """Return whether the last training of a command with the exit code 0 has finished, and say so if not."""
+        if is_unfinished := self.hosted.has_receipt("unfinished"):
+            say("The command has ended with the code 0, but its last training has failed or lacks its finish().")
+        return not is_unfinished
+
     def _start_reaper(self) -> Callable[[], object]:
         arguments = (self.hosted.text, self.hosted.receipts)
         command = [sys.executable, "-P", "-c", _REAPER, *arguments]
@@ -292,9 +305,14 @@ class Signals:
                     if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
                         undo.callback(signal.signal, number, signal.signal(number, self._forward))
                 undo.callback(share_suspension(lambda: [each.pid for each in self._commands]))
+                interrupt_on_console_close()
             yield
 
     def _forward(self, number: int, _frame: object) -> None:
+        if number == SIGHUP:  # A closed terminal and its shell each send one, and a site saves on SIGTERM.
+            if self.received:
+                return
+            number = signal.SIGTERM
         self.received.append(number)
         for command in self._commands:
             command.send_signal(SIGKILL if len(self.received) >= _LAST_SIGNAL else number)

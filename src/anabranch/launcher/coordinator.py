@@ -14,6 +14,7 @@ from anabranch.sites import (
     DEFAULT_PORT,
     JobLog,
     RelayServer,
+    Reports,
     Token,
     describe_listener,
     format_host,
@@ -99,9 +100,14 @@ class HostCoordinator:
             append_to_log(self._folder.path / "coordinator.log", line)
         return status, lines
 
+    @property
+    def reports(self) -> Reports:
+        """What the further sites' launchers have told this process, if it is the coordinator."""
+        return self._server.reports if self._server else Reports()
+
     def take_mismatches(self) -> list[tuple[str, list[str]]]:
         """Return and forget the name and the words of each site that has reported another program than the host's."""
-        reports = self._server.mismatches if self._server else {}
+        reports = self.reports.mismatches
         return [(name, reports.pop(name)) for name in list(reports)]
 
     def issue_token(self, name: str, address: str, path: Path) -> Token | None:
@@ -129,6 +135,15 @@ def find_local_address(record: JobRecord) -> str:
     if ip_address(host).is_unspecified:
         host = "::1" if ":" in host and not socket.has_dualstack_ipv6() else LOOPBACK
     return normalize_relay_address(f"{format_host(host)}:{port}")
+
+
+def describe_wsl_port(port: str) -> str:
+    """Return how other machines can reach that `port` in WSL, which by default has a network of its own."""
+    return (
+        "By default, other machines cannot reach WSL. Set networkingMode=mirrored in .wslconfig, or forward the port "
+        f"as Windows's administrator: `netsh interface portproxy add v4tov4 listenport={port} connectport={port} "
+        "connectaddress=WSL_ADDRESS`, and pass Windows's address as --address. Open the port in its firewall too."
+    )
 
 
 def find_everywhere() -> str:

@@ -6,7 +6,9 @@
 .anabranch/job-N/coordinator.log
 .anabranch/job-N/invited/NAME.token the tokens that `host` prints
 .anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
+.anabranch/job-N/NAME/saved/        its checkpoints, if its program has no place for them
 .anabranch/NAME-HASH/               the same for a site of `join`
+.anabranch/NAME-HASH/run.json       the command of that site's unfinished job, and any offer
 """
 
 import hashlib
@@ -16,20 +18,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
+from itertools import count
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.hosted_site import SEEDS, HostedSite
+from anabranch.utils.hosted_site import COPIES, SEEDS, HostedSite, OutputRule
 from anabranch.utils.launch_info import HOST
-from anabranch.utils.platforms import delete_file, rename, try_lock
+from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 
 ROOT = Path(".anabranch")
 
-_JOB_FORMAT = 3  # Format 1 had no measurements, and 2 no seeds and no variables.
+_JOB_FORMAT = 4  # Format 1 had no measurements, 2 no seeds and no variables, and 3 no progress.
 _OFFER_FORMAT = 2  # Format 1 had no seeds, no variables and no fingerprint.
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
@@ -41,7 +44,7 @@ class JobRecord:
 
     Attributes:
         command: The program and its arguments.
-        state: "begun" after the job's first round, and "finished" once the command has succeeded.
+        state: "begun" after the job's first round, and "finished" once its last training and its command have.
         address: The value of --address, if there was one.
         listen: Where the coordinator listens, if that must stay the same for the tokens to work.
         invited_address: The address in the printed tokens, which may have several hosts, as in HOST,HOST:PORT.
@@ -54,6 +57,12 @@ class JobRecord:
         seed: The seed of the global generators at all its sites, if it began with split batches in 0.8 or later.
         hash_seed: Their PYTHONHASHSEED in that case.
         variables: The names of the environment variables that further sites get.
+        round: The last round that its coordinator has seen.
+        step: The step of that round.
+        sites: The names of the sites that have trained.
+        saved: The step of each site's last checkpoint, as far as it has told.
+        site_name: The name of the host's site, which stays that of a further site after --take-over.
+        site_folder: In that case, the absolute path of the folder that this site has had.
     """
 
     command: list[str] = field(default_factory=list)
@@ -70,11 +79,25 @@ class JobRecord:
     seed: int | None = None
     hash_seed: str | None = None
     variables: list[str] = field(default_factory=list)
+    round: int = 0
+    step: int = 0
+    sites: list[str] = field(default_factory=list)
+    saved: dict[str, int] = field(default_factory=dict)
+    site_name: str = HOST
+    site_folder: str | None = None
 
     @property
     def settings(self) -> dict[str, Any]:
         """The fields of `HostedSite` with which a check runs the command as the job's first site would."""
         return {"strategy": self.strategy, "seed": self.seed, "hash_seed": self.hash_seed}
+
+
+class SiteRun(NamedTuple):
+    """The `command` of a further site, its working `folder` as seen from that of `join`, and the host's `offer`."""
+
+    command: list[str]
+    folder: str
+    offer: Offer | None
 
 
 @dataclass(frozen=True)
@@ -88,6 +111,13 @@ class SiteFolder:
         """Return the folder of the site that joins with `token`."""
         name = re.sub(r"[^\w-]", "-", token.name)[:40]
         return cls(ROOT / f"{name}-{hashlib.sha256(token.fingerprint + token.name.encode()).hexdigest()[:8]}")
+
+    @classmethod
+    def list_joined(cls) -> list["SiteFolder"]:
+        """Return the sites that have joined in the working folder, or whose fetched files are that folder."""
+        outer = cls(Path("..", ROOT, Path.cwd().name.removeprefix("job-")))
+        sites = [*(cls(path.parent) for path in sorted(ROOT.glob("*/site.token"))), outer]
+        return [site for site in sites if site.token_file.is_file()]
 
     @property
     def token_file(self) -> Path:
@@ -117,10 +147,46 @@ class SiteFolder:
         """Store the seeds of the site's job, which are None if it has none."""
         write_json(self.path / SEEDS, {"format": 1, "seed": seed, "hash_seed": hash_seed})
 
-    def forget_job(self) -> None:
-        """Delete the notes with which the site would resume. The tool's checkpoints stay."""
+    def is_running(self) -> bool:
+        """Return whether a launcher runs the site."""
+        return _is_held(self.path / "lock")
+
+    def read_run(self) -> SiteRun | None:
+        """Return what a further site has last run, unless its job has finished."""
+        with suppress(OSError, ValueError, UsageError):
+            match json.loads((self.path / "run.json").read_bytes()):
+                case {"format": 1, "command": list(command), "folder": str(folder), "offer": str() | None as offer}:
+                    return SiteRun(command, folder, Offer.parse(offer) if offer else None)
+        return None
+
+    def write_run(self, run: SiteRun) -> None:
+        """Replace what `read_run` returns."""
+        write_json(self.path / "run.json", {"format": 1, **run._asdict(), "offer": run.offer and run.offer.text})
+
+    def read_saved_step(self) -> int | None:
+        """Return the step of the site's last checkpoint, 0 if it has none, or None if its program does not tell."""
+        saved = self.describe("").read_saved()
+        return saved.step if saved else None
+
+    def has_state(self) -> bool:
+        """Return whether this is a further site that has saved an unfinished job."""
+        step = self.read_saved_step()
+        has_run = any(path.exists() for path in self.describe("").list_checkpoints())
+        return bool(self.read_run() and (has_run if step is None else step))
+
+    def forget_job(self, rule: OutputRule = "continue") -> None:
+        """Let the site's next job resume nothing, and follow `rule` for another's `out`. All checkpoints stay."""
+        _make_private_folder(self.path)
         for path in self.path.glob("*.json"):
             delete_file(path, missing_ok=True)
+        if (self.path / COPIES).exists():
+            names = (self.path / f"{COPIES}-earlier-{number}" for number in count(1))
+            rename(self.path / COPIES, next(path for path in names if not path.exists()))
+        self.describe("").write_outputs({"rule": rule, "paths": []})
+
+    def delete_copies(self) -> None:
+        """Delete the checkpoints that the user has not asked for, because their job has finished."""
+        delete_tree(self.path / COPIES, ignore_errors=True)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -141,10 +207,14 @@ class JobFolder:
     number: int
 
     @classmethod
-    def find_newest(cls) -> "JobFolder | None":
-        """Return the last job of the working folder, if there is one."""
+    def list_all(cls) -> list["JobFolder"]:
+        """Return the jobs of the working folder, the oldest first."""
         names = (re.fullmatch(r"job-(\d{1,7})", path.parent.name) for path in ROOT.glob("job-*/job.json"))
-        return max((cls(int(name[1])) for name in names if name), key=lambda job: job.number, default=None)
+        return [cls(number) for number in sorted(int(name[1]) for name in names if name)]
+
+    def is_running(self) -> bool:
+        """Return whether a process runs its coordinator."""
+        return _is_held(self.path / "coordinator.lock")
 
     @property
     def path(self) -> Path:
@@ -172,10 +242,9 @@ class JobFolder:
         """Return the folder of its site `name` on this machine."""
         return SiteFolder(self.path / name)
 
-    def forget_sites(self) -> None:
-        """Let none of its sites on this machine resume what another command has saved."""
-        for path in self.path.glob("*/site.token"):
-            SiteFolder(path.parent).forget_job()
+    def list_sites(self) -> list[SiteFolder]:
+        """Return its sites on this machine."""
+        return [SiteFolder(path.parent) for path in self.path.glob("*/site.token")]
 
     def read(self) -> JobRecord:
         """Return the job's record."""
@@ -221,6 +290,13 @@ def locking(path: Path) -> Iterator[bool]:
     path.touch()
     with try_lock(path, shared=False) as is_locked:
         yield is_locked is not False
+
+
+def _is_held(path: Path) -> bool:
+    if not path.exists():
+        return False
+    with try_lock(path, shared=False) as is_locked:
+        return is_locked is False
 
 
 def _make_private_folder(path: Path) -> None:

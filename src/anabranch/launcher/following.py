@@ -1,15 +1,31 @@
-"""What a further site's launcher asks of the host: the job's seeds, and whether its offer has changed."""
+"""What a further site's launcher asks of the host: the job's seeds, and whether the job is still the same."""
 
 import asyncio
 import signal
 import threading
+import time
 from contextlib import suppress
 
-from anabranch.launcher.command import Command
+from anabranch.errors import CommunicationError
+from anabranch.launcher.command import Command, Signals
 from anabranch.launcher.folder import SiteFolder
-from anabranch.sites import DialError, Offer, Relay, Token, fetch_digest, fetch_offer, parse_relay_address
+from anabranch.launcher.lines import say
+from anabranch.sites import (
+    FINISHED,
+    DialError,
+    NoAddressAnswers,
+    Offer,
+    Relay,
+    Token,
+    fetch_offer,
+    parse_relay_address,
+    reach_coordinator,
+    visit_host,
+)
+from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 
 _POLL_SECONDS = 2.0  # The host's own program takes longer to start.
+_RETRY_SECONDS = 1.0
 
 
 def store_seeds(site: SiteFolder, token: Token) -> None:
@@ -19,35 +35,86 @@ def store_seeds(site: SiteFolder, token: Token) -> None:
         site.write_seeds(offer.seed, offer.hash_seed)
 
 
-class OfferWatch:
-    """A thread that notices when the host at `relay` replaces the `offer` of a job with a seed, until it is closed.
+def await_host(site: SiteFolder, token: Token, signals: Signals) -> str:
+    """Return the address at which the host of `token` answers. A `site` with an unfinished job waits for that.
+
+    Raises:
+        NoAddressAnswers: No address answers, and the site has nothing to wait with.
+        CommunicationError: The wait was in vain.
+        SystemExit: One of the `signals` has arrived.
+    """
+    limit = read_join_seconds()
+    deadline = None
+    while True:
+        try:
+            return reach_coordinator(token)
+        except NoAddressAnswers as error:
+            if not site.read_run():
+                raise
+            if deadline is None:
+                deadline = time.monotonic() + limit
+                say(str(error))
+                say(
+                    f"This site has an unfinished job, so it waits up to {limit:,.0f} s for the host. Ctrl-C ends that."
+                )
+        if time.monotonic() > deadline:
+            raise CommunicationError(
+                f"The host has not returned within {limit:,.0f} s. Ask whether its job has finished, or set "
+                f"{JOIN_SECONDS} to wait longer."
+            )
+        time.sleep(_RETRY_SECONDS)
+        if signals.received:
+            raise SystemExit(128 + signals.received[0])
+
+
+class HostWatch:
+    """A thread that tells the host at `relay` what `site` has saved, and notes the answers, until it is closed.
 
     Attributes:
-        offer: That offer.
-        has_stopped_site: Whether `stop_if_outdated` has stopped a command.
+        offer: What the site runs, if that is the host's.
+        command: The site's command, once that runs.
+        is_finished: Whether the host has finished the job.
+        is_away: Whether the host has missed the last call.
+        has_stopped_site: Whether `stop_if_needed` has stopped a command of an outdated offer.
     """
 
-    def __init__(self, relay: Relay, offer: Offer) -> None:
+    def __init__(self, relay: Relay, site: SiteFolder, offer: Offer | None) -> None:
         self.offer = offer
+        self.command: Command | None = None
+        self.is_finished = False
+        self.is_away = False
         self.has_stopped_site = False
         self._relay = relay
+        self._site = site
         self._is_outdated = False
         self._closed = threading.Event()
-        if offer.seed is not None:
-            threading.Thread(target=self._follow, daemon=True, name="anabranch offer").start()
+        threading.Thread(target=self._follow, daemon=True, name="anabranch host watch").start()
 
-    def stop_if_outdated(self, command: Command) -> None:
-        """Ask `command` to save and stop, if it runs a version that the host no longer offers."""
-        if self._is_outdated and not command.is_stopping:
-            self.has_stopped_site = True
+    def stop_if_needed(self, command: Command) -> None:
+        """Ask `command` to stop if it is too late for the job, or runs a version that the host no longer offers."""
+        self.command = command
+        if not command.is_stopping and (self._is_outdated or (self.is_finished and not command.has_joined)):
+            self.has_stopped_site = self._is_outdated
             command.send_signal(signal.SIGTERM)
 
     def close(self) -> None:
         """End the thread."""
         self._closed.set()
 
+    def visit(self) -> None:
+        """Call the host once."""
+        is_training = bool(self.command and self.command.hosted.has_receipt("unfinished"))
+        try:
+            answer = asyncio.run(visit_host(self._relay, self._site.read_saved_step() or 0, is_training=is_training))
+        except DialError:  # The site itself reports a coordinator that is away.
+            self.is_away = True
+            return
+        self.is_away = False
+        self.is_finished |= answer == FINISHED
+        if self.offer and self.offer.seed is not None:
+            self._is_outdated |= answer not in ("", FINISHED, self.offer.digest)
+
     def _follow(self) -> None:
-        digest = self.offer.digest
-        while not (self._is_outdated or self._closed.wait(_POLL_SECONDS)):
-            with suppress(DialError):  # The site itself reports a coordinator that is away.
-                self._is_outdated = asyncio.run(fetch_digest(self._relay)) not in ("", digest)
+        self.visit()
+        while not (self._is_outdated or self.is_finished or self._closed.wait(_POLL_SECONDS)):
+            self.visit()

@@ -14,6 +14,7 @@ from anabranch.launcher.lines import append_to_log, say
 from anabranch.utils.hosted_site import NOT_JOINED, HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import Notice
+from anabranch.utils.platforms import interrupt_on_console_close
 from anabranch.utils.status import set_default_printer
 
 _LINES_TO_ADD = """\
@@ -30,6 +31,7 @@ def patch_module(module: ModuleType) -> None:
     hosted = HostedSite.read()
     _route_messages()
     if module.__name__ == "torch":
+        interrupt_on_console_close()
         loops.patch_torch()
         if hosted.check:
             _note_new_folders()

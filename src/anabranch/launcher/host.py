@@ -1,6 +1,5 @@
 """`host`: run a coordinator, and a command as the first site of its job."""
 
-import difflib
 import itertools
 import os
 import secrets
@@ -8,41 +7,52 @@ import signal
 import socket
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from anabranch.errors import UsageError
+from anabranch.errors import StorageError, UsageError
 from anabranch.launcher.check import CheckFailed, run_check
-from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy, format_command
+from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy
 from anabranch.launcher.coordinator import (
     LOOPBACK,
     HostCoordinator,
     check_port,
+    describe_wsl_port,
     find_everywhere,
     find_listening_address,
     find_local_address,
     is_loopback,
 )
-from anabranch.launcher.folder import JobFolder, JobRecord, save_token
+from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, save_token
+from anabranch.launcher.jobs import choose_job, repeats_command
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.matching import describe_mismatch
 from anabranch.launcher.offering import check_variables, offer_job
+from anabranch.launcher.resuming import add_progress, await_further_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
+from anabranch.launcher.succession import check_no_stranded_site, take_over
 from anabranch.launcher.verdict import describe_result, find_step_kind
-from anabranch.sites import Token, check_address, choose_address, is_hash_seed, normalize_relay_address
+from anabranch.sites import Reports, Token, check_address, choose_address, is_hash_seed, normalize_relay_address
 from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
+from anabranch.utils.hosted_site import OutputRule
 from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
+from anabranch.utils.platforms import is_wsl
 
 _MAX_SITES = 256
 _DISTINCT_FLAGS = ("--try-sites", "--invite", "--send", "--send-nothing", "--no-check", "--allow-other-steps")
-_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "sends_nothing", "seed")
+_RECORD_SECONDS = 1.0
+_VISIT_SECONDS = 6.0  # after which a launcher that has not called again is gone
+_SHARED_FILES = (
+    "The sites of --try-sites share the files in this folder, unlike separate machines. If they have collided in a "
+    "file that the script writes by itself, save that only where replica.rank is 0."
+)
 _LEAVING_SECONDS = 10.0  # without traffic, after which the sites of a finished job need no coordinator
 
 
@@ -77,19 +87,23 @@ class HostOptions(SiteOptions):
     """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
     resume: bool = False
     """Resume the unfinished job of this folder, although its command or its files have changed."""
+    job: int | None = plain_option("N")
+    """The number of the job to resume, if this folder has several. Default: the one with this command."""
+    take_over: str | None = plain_option("SITE")
+    """Continue the job of a host that is gone, from a site that has joined it here. `join` prints this command."""
 
 
 def host_job(options: HostOptions, command: Sequence[str]) -> int:
     """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
     _check_options(options)
-    check_command(command, "anabranch host")
-    _report_misplaced_options(command)
     if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
         check_strategy(str(options.strategy))
-    folder, record = _choose_job(options, list(command))
+    folder, record = _find_job(options, list(command))
     with ExitStack() as undo:
         lock = undo.enter_context(ExitStack())
         lock.enter_context(folder.get_site().locked())
+        if record.site_folder:
+            lock.enter_context(SiteFolder(Path(record.site_folder)).locked())
         record = _add_seeds(_add_options(record, options))
         token = _reach_coordinator(record.token_file) if record.token_file else None
         is_due = record.state == "new" and record.split_batches and options.check is not False
@@ -112,6 +126,19 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
             except CheckFailed as failure:
                 return failure.code
         return _Host(options, folder, record, undo).run(lock, token)
+
+
+def _find_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobRecord]:
+    if options.take_over:
+        folder, record = take_over(options.take_over)
+        command = command or record.command
+    check_command(command, "anabranch host")
+    _report_misplaced_options(command)
+    if options.take_over:
+        return folder, replace(record, command=command)
+    if not (options.new or any(job.read().state == "begun" for job in JobFolder.list_all()[-1:])):
+        check_no_stranded_site()
+    return choose_job(command, options.job, is_new=options.new, may_change=options.resume)
 
 
 def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckReport | None]:
@@ -162,7 +189,8 @@ def _check_options(options: HostOptions) -> None:
         if (value := getattr(options, name)) is not None and not least <= value <= _MAX_SITES:
             raise UsageError(f"--{name.replace('_', '-')} must be from {least} to {_MAX_SITES}, but is {value}.")
     conflicts = {
-        "new": ("resume",),
+        "new": ("resume", "job", "take_over"),
+        "take_over": ("job", "token_file", "try_sites"),
         "token_file": ("address", "listen", "invite", "try_sites", "send", "env"),
         "try_sites": ("invite", "send", "env"),
         "send_nothing": ("send",),
@@ -182,43 +210,6 @@ def _report_misplaced_options(command: Sequence[str]) -> None:
     for flag in (word.partition("=")[0] for word in command):
         if flag in _DISTINCT_FLAGS:
             say(f"{flag} comes after the two dashes, so it goes to the command. If it is for `host`, move it forward.")
-
-
-def _choose_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobRecord]:
-    """Return the folder's unfinished job, or else a new one."""
-    newest = JobFolder.find_newest()
-    record = newest.read() if newest and not options.new else None
-    if not (newest and record) or record.state == "finished":
-        if options.resume:
-            raise UsageError("This folder has no unfinished job. Remove --resume, or change to the job's folder.")
-        return JobFolder(newest.number + 1 if newest else 1), JobRecord(command)
-    if record.state == "new":  # Nothing has been trained, and a friend may already have its token.
-        earlier = {name: getattr(record, name) for name in _KEPT_BY_NEW_JOB}
-        return newest, JobRecord(command, run_name=record.run_name if record.command == command else None, **earlier)
-    if record.command != command and not options.resume:
-        raise UsageError(
-            f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
-            "Pass --resume to continue that job with this command, or --new to start another."
-        )
-    return newest, replace(record, command=command)
-
-
-def _describe_changes(old: Sequence[str], new: Sequence[str]) -> str:
-    phrases = []
-    for kind, start, stop, new_start, new_stop in difflib.SequenceMatcher(None, old, new).get_opcodes():
-        if kind == "replace" and start and old[start - 1].startswith("-"):  # A value means little without its flag.
-            start -= 1
-            new_start -= 1
-        before = format_command(old[start:stop])
-        after = format_command(new[new_start:new_stop])
-        wordings = {
-            "replace": f"`{before}` is now `{after}`",
-            "delete": f"`{before}` is gone",
-            "insert": f"`{after}` is new",
-        }
-        if kind in wordings:
-            phrases.append(wordings[kind])
-    return ", and ".join(phrases)
 
 
 def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
@@ -254,9 +245,12 @@ class _Host:
         self._record = record
         self._undo = undo
         self._signals = Signals()
+        self._command: Command | None = None  # while it runs, and this process keeps the job's record
         self._trials: dict[str, Command] = {}
         self._trial_code = 0  # of a further site on this machine that has failed before the job began
         self._local_address = ""
+        self._written_at = 0.0
+        self._own = SiteFolder(Path(record.site_folder)) if record.site_folder else folder.get_site()
         self._coordinator = None if record.token_file else undo.enter_context(closing(HostCoordinator(folder)))
 
     def run(self, lock: ExitStack, token: Token | None) -> int:
@@ -265,36 +259,71 @@ class _Host:
         Closing `lock` lets another `host` bring the first site back. `token` is that for a coordinator elsewhere.
         """
         if self._record.run_name is None:
-            self._folder.forget_sites()
+            self._begin_sites()
             self._record = replace(self._record, run_name=_choose_run_name(self._folder))
+        saved = self._own.read_saved_step()
         if self._record.state == "begun":
-            say(f"Resuming the unfinished job in {self._folder.path}. To start another, pass --new.")
+            progress = describe_resumption(self._record, saved)
+            say(f"Resuming the unfinished job in {self._folder.path}.{progress} To start another, pass --new.")
         if self._coordinator:
             self._start_coordinator(self._coordinator)
         elif token:
             save_token(token, self._folder.get_site().token_file)
             self._save()
         with self._signals.forwarding():
-            command = self._start_site(HOST)
-            for name in _name_further_sites((self._options.try_sites or 1) - 1):
-                self._trials[name] = self._start_site(name)
-            while (code := command.poll()) is None:
-                self._follow(command)
-                self._collect_trials(command)
-            self._follow(command)
-            code = self._trial_code or command.find_exit_code(code)
-            if code == 0 and not self._signals.received:
-                self._save(state="finished")
-            self._end_trials(command, has_failed=bool(code))
+            if self._coordinator and saved is not None and not self._options.try_sites:
+                await_further_sites(self._record, saved, self._coordinator.reports.visits, self._follow_unless_stopped)
+            code = 128 + self._signals.received[0] if self._signals.received else self._run_sites()
             lock.close()
-            self._serve_others(command)
+            self._serve_others()
         if self._folder.read().state == "begun":
-            say("The job has not finished here. The same command resumes it, with the same tokens.")
+            saved = self._own.read_saved_step()
+            start = f" from step {saved:,}" if saved else ""
+            remark = " This site has saved nothing, so that needs the state of another." if saved == 0 else ""
+            say(f"The job has not finished here. The same command resumes it{start}, with the same tokens.{remark}")
         return code
+
+    def _begin_sites(self) -> None:
+        """Let none of the job's sites on this machine resume what another command has saved."""
+        rule: OutputRule = "continue" if repeats_command(self._folder, self._record.command) else "extend"
+        names = [HOST, *self._name_further_sites((self._options.try_sites or 1) - 1)]
+        for site in {*self._folder.list_sites(), *map(self._folder.get_site, names)}:
+            site.forget_job("set aside" if self._options.new else rule)
+
+    def _run_sites(self) -> int:
+        """Run the command at the sites of this machine, and return the launcher's exit code."""
+        command = self._start_site(HOST)
+        self._command = command
+        for name in self._name_further_sites((self._options.try_sites or 1) - 1):
+            self._trials[name] = self._start_site(name)
+        while (code := command.poll()) is None:
+            self._follow()
+            self._collect_trials(command)
+        self._follow()
+        if code and self._trials and not command.is_stopping and command.has_joined:
+            say(_SHARED_FILES)
+        code = self._trial_code or command.find_exit_code(code)
+        is_finished = code == 0 and not self._signals.received and command.has_finished_training()
+        self._save(**({"state": "finished"} if is_finished else {}))
+        self._command = None
+        self._end_trials(command, has_failed=not is_finished)
+        if is_finished:
+            if self._coordinator:
+                self._coordinator.reports.is_finished = True
+            for site in (self._own, *self._folder.list_sites()):
+                site.delete_copies()
+            if self._record.site_folder:
+                self._own.forget_job()
+        return code
+
+    def _name_further_sites(self, count: int) -> list[str]:
+        names = (f"site{number}" for number in itertools.count(2))
+        return list(itertools.islice((name for name in names if name != self._record.site_name), count))
 
     def _save(self, **changes: Any) -> None:
         self._record = replace(self._record, **changes)
         self._folder.write(self._record)
+        self._written_at = time.monotonic()
 
     def _start_coordinator(self, coordinator: HostCoordinator) -> None:
         options = self._options
@@ -306,14 +335,15 @@ class _Host:
             find_local_address(self._record) if self._record.listen else normalize_relay_address(invited)
         )
         self._save(**({"listen": None} if options.try_sites and not has_fixed_port else {}))
-        for name in [HOST, *_name_further_sites((options.try_sites or 1) - 1)]:
-            if not coordinator.issue_token(name, self._local_address, self._folder.get_site(name).token_file):
+        for name in [HOST, *self._name_further_sites((options.try_sites or 1) - 1)]:
+            holder = self._record.site_name if name == HOST else name
+            if not coordinator.issue_token(holder, self._local_address, self._folder.get_site(name).token_file):
                 raise UsageError(f"The token of the site {name} has been revoked. Start another job with --new.")
         if options.try_sites:
             self._describe_trial(options.try_sites)
             return
         count = max(1, (options.start_sites or 1) - 1) if options.invite is None else options.invite
-        for name in _name_further_sites(count):
+        for name in self._name_further_sites(count):
             if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
                 say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
                 print_line(f"  anabranch join {token.reveal()}")
@@ -333,6 +363,12 @@ class _Host:
                 f"The token leads to port {port} of {format_name_list(hosts)}. From another network, sites need "
                 "--address HOST:PORT, a VPN or a tunnel."
             )
+        if count and is_wsl():
+            say(describe_wsl_port(self._local_address.rpartition(":")[2]))
+        say(
+            f"`anabranch status` shows the job, and so does a browser at {self._local_address}. Accept its "
+            f"certificate, and give the text of {self._folder.get_site().token_file} as the password."
+        )
 
     def _describe_trial(self, sites: int) -> None:
         if sites < 2:
@@ -350,7 +386,7 @@ class _Host:
     def _start_site(self, name: str) -> Command:
         options = self._options
         is_first = name == HOST
-        hosted = self._folder.get_site(name).describe(
+        hosted = (self._own if is_first else self._folder.get_site(name)).describe(
             str(self._record.run_name),
             is_first=is_first,
             strategy=self._record.strategy if is_first else None,
@@ -362,6 +398,7 @@ class _Host:
             seed=self._record.seed,
             hash_seed=self._record.hash_seed,
         )
+        hosted = replace(hosted, token_file=str(self._folder.get_site(name).token_file.resolve()))
         environment = dict[str, str]()
         if self._coordinator:
             environment = {OWN_COORDINATOR: self._local_address} | self._coordinator.environment
@@ -373,18 +410,38 @@ class _Host:
         self._signals.add(command)
         return command
 
-    def _follow(self, command: Command) -> tuple[dict[str, Any] | None, list[str]]:
-        """Wait a moment, note whether the job has begun, and return what `HostCoordinator.follow` does."""
+    def _follow_unless_stopped(self) -> dict[str, Any] | None:
+        status, _ = self._follow()
+        return None if self._signals.received else status
+
+    def _follow(self) -> tuple[dict[str, Any] | None, list[str]]:
+        """Wait a moment, note how far the job has come, and return what `HostCoordinator.follow` does."""
         time.sleep(TICK_SECONDS)
         status, lines = self._coordinator.follow() if self._coordinator else (None, [])
         if self._coordinator and status is None:
             self._coordinator.take_over(self._record)
         for name, words in self._coordinator.take_mismatches() if self._coordinator else ():
             say(describe_mismatch(name, words))
-        has_begun = status["round"] > 0 if status else command.hosted.has_receipt("joined")
-        if has_begun and self._record.state == "new":
-            self._save(state="begun")
+        if self._command:
+            self._note_progress(self._command, status)
         return status, lines
+
+    def _note_progress(self, command: Command, status: dict[str, Any] | None) -> None:
+        earlier = self._record
+        if status:
+            self._record = add_progress(earlier, status, self._list_saved_steps())
+        if earlier.state == "new" and (self._own.read_saved_step() or (not status and command.has_joined)):
+            self._record = replace(self._record, state="begun")
+        is_due = self._record != earlier and time.monotonic() - self._written_at > _RECORD_SECONDS
+        if is_due or (self._record.state, self._record.sites) != (earlier.state, earlier.sites):
+            with suppress(StorageError):  # A full disk is no reason to end a job.
+                self._save()
+
+    def _list_saved_steps(self) -> dict[str, int]:
+        visits = self._coordinator.reports.visits.copy() if self._coordinator else {}
+        return {name: x.saved for name, x in visits.items()} | {
+            self._record.site_name: self._own.read_saved_step() or 0
+        }
 
     def _collect_trials(self, first: Command) -> None:
         """Report each further site of --try-sites that fails, and stop a `first` that would wait for it in vain."""
@@ -396,6 +453,8 @@ class _Host:
                 continue
             say(f"The site {name} has failed with the code {code}. Its log, {self._get_log(name)}, ends with:")
             show_last_lines(self._get_log(name))
+            if trial.has_joined:
+                say(_SHARED_FILES)
             if self._record.state == "new" and not self._trial_code:
                 self._trial_code = code
                 first.send_signal(signal.SIGTERM)
@@ -403,21 +462,36 @@ class _Host:
     def _end_trials(self, first: Command, *, has_failed: bool) -> None:
         """Wait for the further sites of --try-sites. Stop those that have no job to finish."""
         for trial in self._trials.values():
-            if not trial.is_stopping and (has_failed or not trial.hosted.has_receipt("joined")):
+            if not trial.is_stopping and (has_failed or not trial.has_joined):
                 trial.send_signal(signal.SIGTERM)
         while self._trials:
-            self._follow(first)
+            self._follow()
             self._collect_trials(first)
 
-    def _serve_others(self, command: Command) -> None:
+    def _note_later_progress(self, status: dict[str, Any]) -> None:
+        """Keep the record up to date while only the other sites train, unless another `host` has taken it over."""
+        if self._record.state == "begun" and time.monotonic() - self._written_at > _RECORD_SECONDS:
+            with suppress(UsageError, StorageError), self._folder.get_site().locked():
+                self._record = add_progress(self._folder.read(), status, self._list_saved_steps())
+                self._save()
+
+    def _has_uninformed_site(self) -> bool:
+        """Return whether a site still prepares for the job, and has yet to learn that this has finished."""
+        reports = self._coordinator.reports if self._coordinator else Reports()
+        late = [x for name, x in reports.visits.copy().items() if not (x.knows_end or name in self._record.sites)]
+        return reports.is_finished and any(time.monotonic() - visit.time < _VISIT_SECONDS for visit in late)
+
+    def _serve_others(self) -> None:
         """Keep the coordinator until the other sites have finished, or until a signal arrives."""
+        own_name = self._record.site_name
         has_announced = False
         relayed = (0, time.monotonic())  # the bytes, and when they last changed
         while True:
-            status, lines = self._follow(command)
+            status, lines = self._follow()
             if status is None:
                 return
-            others = [site["name"] for site in status["sites"] if site["is_member"] and site["name"] != HOST]
+            self._note_later_progress(status)
+            others = [site["name"] for site in status["sites"] if site["is_member"] and site["name"] != own_name]
             is_needed = bool(others) and status["state"] == "running" and not self._options.try_sites
             if self._signals.received:
                 if is_needed:
@@ -426,7 +500,8 @@ class _Host:
             if status["relay"]["relayed_bytes"] != relayed[0]:
                 relayed = (status["relay"]["relayed_bytes"], time.monotonic())
             is_leaving = status["state"] == "finished" and status["relay"]["connections"]
-            if not (is_needed or (is_leaving and time.monotonic() - relayed[1] < _LEAVING_SECONDS)):
+            is_leaving = is_leaving and time.monotonic() - relayed[1] < _LEAVING_SECONDS
+            if not (is_needed or is_leaving or self._has_uninformed_site()):
                 return
             if is_needed and not has_announced:
                 has_announced = True
@@ -436,10 +511,6 @@ class _Host:
                 )
             for line in lines if has_announced else ():
                 print_line(line)
-
-
-def _name_further_sites(count: int) -> list[str]:
-    return [f"site{number}" for number in range(2, count + 2)]
 
 
 def _choose_run_name(folder: JobFolder) -> str:

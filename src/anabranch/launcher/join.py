@@ -4,18 +4,19 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
-from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
+from anabranch.errors import ANY_TOKEN_PREFIX, AnabranchError, CommunicationError, UsageError
 from anabranch.launcher.check import CheckFailed
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
 from anabranch.launcher.fetching import fetch_command, fetch_data, is_only_data, read_offer
-from anabranch.launcher.folder import SiteFolder, save_token
-from anabranch.launcher.following import OfferWatch, store_seeds
+from anabranch.launcher.folder import SiteFolder, SiteRun, save_token
+from anabranch.launcher.following import HostWatch, await_host, store_seeds
 from anabranch.launcher.lines import say
 from anabranch.launcher.matching import match_program
+from anabranch.launcher.succession import advise_take_over
 from anabranch.sites import (
     DialError,
     NoAddressAnswers,
@@ -25,7 +26,6 @@ from anabranch.sites import (
     choose_address,
     fetch_status,
     parse_relay_address,
-    reach_coordinator,
     read_token,
     strip_invitation,
 )
@@ -61,16 +61,38 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
     is_hosted = read_hosted_token(token_argument) is not None
     site = SiteFolder.of_token(token)
     try:
-        token = token.with_address(str(choose_address(token)))
+        token = token.with_address(
+            str(_await_host(site, token) if is_hosted and site.read_run() else choose_address(token))
+        )
     except NoAddressAnswers:
         if not site.token_file.exists():
             raise
         token = token.with_address(str(read_addressed_token(str(site.token_file)).address))  # It may return there.
     check_coordinator(token)
     with site.locked():
-        if is_hosted and site.read_seeds() is None:
+        _begin_site(site, options)
+        if not is_hosted:
+            return _run_site(site, token, options, command)
+        if site.read_seeds() is None:
             store_seeds(site, token)
-        return _run_site(site, token, options, command)
+        with closing(HostWatch(Relay(*parse_relay_address(str(token.address)), token), site, None)) as watch:
+            return _run_site(site, token, options, command, watch=watch)
+
+
+def _await_host(site: SiteFolder, token: Token) -> str:
+    """Call `await_host`, and say how the site can go on if that wait fails or is interrupted."""
+    signals = Signals()
+    try:
+        with signals.forwarding() if site.read_run() else nullcontext():
+            return await_host(site, token, signals)
+    except (CommunicationError, SystemExit):
+        advise_take_over(site)
+        raise
+
+
+def _begin_site(site: SiteFolder, options: JoinOptions) -> None:
+    if options.new or not site.token_file.exists():
+        site.forget_job("set aside" if options.new else "continue")
 
 
 def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[str]], int], *, needs_data: bool) -> int:
@@ -79,39 +101,55 @@ def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[s
     A job that needs only data goes to `train`, with the token's file and the arguments that name those. With
     `needs_data`, any other is an error.
     """
-    token = token.with_address(options.join or reach_coordinator(token))
-    relay, offer = read_offer(token)
     site = SiteFolder.of_token(token)
+    token = token.with_address(options.join) if options.join else token
+    token = token.with_address(options.join if options.join and not site.read_run() else _await_host(site, token))
+    relay, offer = read_offer(token)
     with site.locked():
+        _begin_site(site, options)
         if is_only_data(offer):
             arguments = fetch_data(relay, site, offer)
             save_token(token, site.token_file)
-            return train([str(site.token_file), *arguments])
+            site.write_run(SiteRun(list(offer.command), ".", offer))
+            if (code := train([str(site.token_file), *arguments])) == 0:
+                site.forget_job()
+            return code
         if needs_data:
             raise UsageError(
                 "Those options are for a job of `anabranch train` that needs only data, but this job runs a command. "
                 "Remove them, or type a command of your own after two dashes."
             )
-        while (code := _run_offer(relay, site, offer, options)) is None:
+        while (result := _run_offer(relay, site, offer, options)) is None:
             say("The host has changed the job's files, command or variables, so this site has stopped training.")
             relay, offer = read_offer(token)
-            options = replace(options, new=False)
-        return code
+        return result
 
 
 def _run_offer(relay: Relay, site: SiteFolder, offer: Offer, options: JoinOptions) -> int | None:
     """Run the command of `offer` as a site. Return the launcher's exit code, or None if the offer has changed."""
-    command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
-    site.write_seeds(offer.seed, offer.hash_seed)
-    try:
-        match_program(relay, site, offer, command, folder, allows_other_steps=options.allow_other_steps)
-    except CheckFailed as failure:
-        if not failure.is_stopped:
-            _advise_files(site, folder)
-        return failure.code
-    with closing(OfferWatch(relay, offer)) as watch:
+    with closing(HostWatch(relay, site, offer)) as watch:
+        try:
+            command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
+        except AnabranchError:
+            if watch.is_finished:
+                return _report_missed_job(site)
+            raise
+        site.write_seeds(offer.seed, offer.hash_seed)
+        try:
+            match_program(relay, site, offer, command, folder, allows_other_steps=options.allow_other_steps)
+        except CheckFailed as failure:
+            if not failure.is_stopped:
+                _advise_files(site, folder)
+            return failure.code
         code = _run_site(site, relay.token, options, command, folder, watch)
         return None if watch.has_stopped_site else code
+
+
+def _report_missed_job(site: SiteFolder) -> int:
+    say("The job has finished without this site. The host has its result.")
+    site.delete_copies()
+    site.forget_job()
+    return 1
 
 
 def _run_site(
@@ -120,41 +158,50 @@ def _run_site(
     options: JoinOptions,
     command: Sequence[str],
     fetched: Path | None = None,
-    watch: OfferWatch | None = None,
+    watch: HostWatch | None = None,
 ) -> int:
     """Run `command` as the `site` of `token`, in the folder of its files if it has been `fetched`.
 
-    It gets the variables of the offer that has a `watch`, and stops if that changes.
+    It gets the variables of any offer in `watch`, and stops if that changes.
     """
     signals = Signals()
+    offer = watch.offer if watch else None
     with signals.forwarding():
         save_token(token, site.token_file)
-        if options.new:
-            site.forget_job()
+        if watch:
+            site.write_run(SiteRun(list(command), str(fetched or "."), offer))
         hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps, **site.read_seeds() or {})
-        with closing(Command(command, hosted, watch.offer.variables if watch else {}, folder=fetched)) as running:
+        with closing(Command(command, hosted, offer.variables if offer else {}, folder=fetched)) as running:
             signals.add(running)
             while (code := running.poll()) is None and not running.hosted.has_receipt("lacks seeds"):
                 if watch and not signals.received:
-                    watch.stop_if_outdated(running)
+                    watch.stop_if_needed(running)
                 time.sleep(TICK_SECONDS)
             if watch and watch.has_stopped_site:
                 watch.has_stopped_site = not signals.received
                 return code or 1
+            if watch and watch.is_finished and not running.has_joined:
+                return _report_missed_job(site)
             lacks_seeds = running.hosted.has_receipt("lacks seeds")
             code = running.find_exit_code(1 if code is None else code)
-            has_joined = running.hosted.has_receipt("joined")
+            has_joined = running.has_joined
+            is_finished = code == 0 and not signals.received and running.has_finished_training()
     if lacks_seeds and not signals.received:
         say("The job has a seed, which this site has only now learned. The command starts again with that.")
         return _run_site(site, token, options, command, fetched, watch)
-    if code == 0 and not signals.received:
+    if is_finished:
+        site.delete_copies()
         site.forget_job()
         if fetched == site.files:
             say(f"The job has finished. Its results are in {fetched}.")
         return code
     if has_joined:
         say("The job has not finished here. The same command brings this site back.")
-    if fetched and not signals.received:
+    if watch:
+        watch.visit()  # The host's record then has the last checkpoint.
+    if watch and watch.is_away and site.has_state():
+        advise_take_over(site)
+    elif fetched and code and not signals.received:
         _advise_files(site, fetched)
     return code
 

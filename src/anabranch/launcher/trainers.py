@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 from anabranch.launcher import unfreezing
 from anabranch.utils.hosted_site import HostedSite, process
+from anabranch.utils.interrupts import PatientHandler
 from anabranch.utils.status import announce
 
 Refuse = Callable[[str], NoReturn]
@@ -202,7 +203,8 @@ def _saving_on_sigterm() -> Iterator[None]:
             os._exit(128 + signal.SIGTERM)
         raise _Terminated
 
-    signal.signal(signal.SIGTERM, interrupt)
+    patient = PatientHandler(interrupt)
+    signal.signal(signal.SIGTERM, lambda *x: (patient if os.getpid() == owner else interrupt)(*x))
     try:
         yield
     except _Terminated:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
         shorten,
     )
     from anabranch.sites.log.gain import describe_gain, read_gain
-    from anabranch.sites.log.heartbeats import choose_beat_seconds
+    from anabranch.sites.log.heartbeats import choose_beat_seconds, read_heartbeat_seconds
     from anabranch.sites.log.job import (
         CLOSING,
         ENDING,
@@ -88,12 +88,15 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.direct.store_client import Coordinator
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
     from anabranch.sites.transport.relay.files import (
+        FINISHED,
         FileChanged,
+        Reports,
         SharedFiles,
-        fetch_digest,
+        Visit,
         fetch_files,
         fetch_offer,
         report_mismatch,
+        visit_host,
     )
     from anabranch.sites.transport.relay.keys import KeyFolder
     from anabranch.sites.transport.relay.local import describe_listener, listening_locally
@@ -135,6 +138,7 @@ __all__ = [
     "DIFFERENT_WEIGHTS",
     "ENDING",
     "EXAMPLES_HASH",
+    "FINISHED",
     "FROZEN_PROPERTY",
     "HASH_BITS",
     "LOCAL",
@@ -179,6 +183,7 @@ __all__ = [
     "Relay",
     "RelayServer",
     "Replay",
+    "Reports",
     "Rollback",
     "Round",
     "RoundFunction",
@@ -191,6 +196,7 @@ __all__ = [
     "State",
     "StepClock",
     "Token",
+    "Visit",
     "add_rollback",
     "check_address",
     "check_fixed_options",
@@ -208,7 +214,6 @@ __all__ = [
     "divide_batch",
     "divide_equally",
     "explain_differences",
-    "fetch_digest",
     "fetch_files",
     "fetch_offer",
     "fetch_status",
@@ -241,12 +246,14 @@ __all__ = [
     "plan_division",
     "reach_coordinator",
     "read_gain",
+    "read_heartbeat_seconds",
     "read_token",
     "report_mismatch",
     "resolve_token",
     "shorten",
     "strip_invitation",
     "using_token",
+    "visit_host",
 ]
 
 export_lazily(
@@ -257,7 +264,7 @@ export_lazily(
         "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES "
         "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
-        "sites.log.heartbeats": "choose_beat_seconds",
+        "sites.log.heartbeats": "choose_beat_seconds read_heartbeat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS LinkError",
         "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",
@@ -291,7 +298,9 @@ export_lazily(
         "sites.transport.relay.offer": (
             "MAX_FILES Offer OfferedFile find_name_problem hash_file is_hash_seed is_variable_name"
         ),
-        "sites.transport.relay.files": "FileChanged SharedFiles fetch_digest fetch_files fetch_offer report_mismatch",
+        "sites.transport.relay.files": (
+            "FINISHED FileChanged Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"
+        ),
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "parse_relay_address using_token check_same_coordinator "
         "Token format_host normalize_relay_address read_token strip_invitation",

@@ -1,6 +1,7 @@
 """The settings with which a process takes part in a job across sites, and how they differ from a job's."""
 
 import json
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +32,11 @@ _PER_PARAMETER = ("the parameter ", "the frozen parameter ")
 _MIN_SITES = "min_sites"
 _MIN_SITES_REMEDY = "To change that number, stop all sites, and resume them with the new one"
 _SIZE = "the number of processes per site"
+_FLOAT_TYPE = re.compile(r"\b(b?float\d+) \[")
+_PRECISION_REMEDY = (
+    "The trained weights need the same precision at all sites. If a card lacks bfloat16, start the job without that, "
+    "as with bf16=False or --bf16 false. A frozen base may have any precision"
+)
 _SIZE_REMEDY = (
     "Sites can differ in size only if each shards all parameters by rows, as fully_shard does, or none. Under tensor "
     "parallelism, allreduce without a relay or an outer_optimizer, give all sites the same processes"
@@ -218,5 +224,10 @@ def explain_differences(differences: Mapping[str, str], remedies: Mapping[str, s
     if omitted:
         phrases.append(f"the parameters have {format_count(len(omitted), 'more difference')}")
     general = "Give all sites the same model, strategy and options"
-    advice = [next((x for start, x in remedies.items() if name.startswith(start)), general) for name in differences]
+    advice = [
+        _PRECISION_REMEDY
+        if len(set(_FLOAT_TYPE.findall(phrase))) > 1
+        else next((x for start, x in remedies.items() if name.startswith(start)), general)
+        for name, phrase in differences.items()
+    ]
     return ". ".join(["; ".join(phrases), *dict.fromkeys(advice)])

@@ -3,6 +3,9 @@
 import logging
 import threading
 
+from anabranch.utils.notices import notice
+from anabranch.utils.platforms import is_wsl
+
 _logger = logging.getLogger(__name__)
 
 
@@ -18,6 +21,8 @@ class WakeLock:
     def acquire(self) -> None:
         """Make the request, unless it is in force."""
         if self._released is None:
+            if is_wsl():
+                notice("A program in WSL cannot keep Windows awake. Turn off its sleep while this site trains.")
             self._released = threading.Event()
             threading.Thread(target=_hold, args=(self._released,), daemon=True, name="anabranch wake lock").start()
 

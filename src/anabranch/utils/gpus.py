@@ -1,13 +1,14 @@
 """Detection of CUDA devices, and selection of the GPU for this process."""
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 import torch
 
 from anabranch.errors import UsageError, flag
+from anabranch.utils import platforms
 from anabranch.utils.notices import notice
 from anabranch.utils.nvidia import advise_build, explain_missing_kernels, list_cards
 
@@ -30,6 +31,21 @@ def find_obstacle(index: int = 0) -> tuple[str, str]:
     if torch.version.cuda is None and (cards := list_cards()):
         return f"torch is a CPU build, which cannot use the {cards[0]}", f"Install the CUDA build:  {advise_build()}"
     return "", ""
+
+
+def take_spill(tensors: Iterable[torch.Tensor]) -> bool:
+    """Return whether the card of the first of the `tensors` has been given more than it holds, since this last did.
+
+    On Windows and in WSL, NVIDIA's driver then uses system memory, and raises no error.
+    """
+    first = next(iter(tensors), None) if platforms.IS_WINDOWS or platforms.is_wsl() else None
+    if first is None or not first.is_cuda:
+        return False
+    if torch.cuda.max_memory_allocated(first.device) <= torch.cuda.mem_get_info(first.device)[1]:
+        return False
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats(first.device)
+    return True
 
 
 def has_bfloat16(device: torch.device) -> bool:

@@ -9,11 +9,12 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from anabranch.errors import StorageError
 from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches"]
+Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished"]
 
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
@@ -21,6 +22,13 @@ NOT_JOINED = 3
 SEEDS = "seeds"
 """The name of the file in a site's folder that has its job's seeds."""
 
+COPIES = "saved"
+"""The name of the folder in a site's folder with the checkpoints that the user has not asked for."""
+
+OutputRule = Literal["set aside", "continue", "extend"]
+"""What a new job does with another's checkpoints in a loop's `out`. To "extend" them, it must take a step."""
+
+_OUTPUTS = "outputs.json"
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _LEFTOVERS = "leftovers"
@@ -92,6 +100,11 @@ class HostedSite:
         with suppress(OSError):  # The launcher has ended.
             Path(self.receipts, event).touch()
 
+    def withdraw_receipt(self, event: Event) -> None:
+        """Tell the launcher that `event` no longer holds."""
+        with suppress(OSError):
+            Path(self.receipts, event).unlink()
+
     def has_receipt(self, event: Event) -> bool:
         """Return whether `event` has happened in any process of the command."""
         return Path(self.receipts, event).exists()
@@ -132,16 +145,34 @@ class HostedSite:
 
     def read_note(self, name: str) -> Any:
         """Return what this or an earlier start has noted as `name` for the process's present job, or None."""
-        with suppress(OSError, ValueError):
-            match json.loads(self._get_note_path(name).read_bytes()):
-                case {"format": 1, "value": value}:
-                    return value
-        return None
+        return _read_note(self._get_note_path(name))
 
     def write_note(self, name: str, value: object) -> None:
         """Keep `value` for later starts of the command. Only the first process of the site writes it."""
         if get_launcher_rank() == 0:
             write_json(self._get_note_path(name), {"format": _FORMAT, "value": value})
+
+    @property
+    def copies(self) -> Path:
+        """The folder in which the site saves the process's present job, if its program has no place for that."""
+        return Path(self.folder, COPIES, f"training-{process.job_number}")
+
+    def read_outputs(self) -> dict[str, Any] | None:
+        """Return the job's `OutputRule` as "rule", and the "paths" that it has used. A job of 0.7 has neither."""
+        outputs: dict[str, Any] | None = _read_note(Path(self.folder, _OUTPUTS))
+        return outputs
+
+    def write_outputs(self, outputs: Mapping[str, Any]) -> None:
+        """Replace what `read_outputs` returns."""
+        write_json(Path(self.folder, _OUTPUTS), {"format": _FORMAT, "value": outputs})
+
+    def read_saved(self) -> "Saved | None":
+        """Return the last checkpoint of the site's latest training, or None if its program does not tell."""
+        notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
+        match _read_note(notes[max(notes)]) if notes else None:
+            case [int() as step, str() as path]:
+                return Saved(step, path) if step and Path(path).exists() else Saved(0, "")
+        return None
 
     def list_checkpoints(self) -> list[Path]:
         """Return the paths to which the site has begun to save its present job, the newest first."""
@@ -154,6 +185,21 @@ class HostedSite:
 
     def _get_note_path(self, name: str) -> Path:
         return Path(self.folder, f"{name}-{process.job_number}.json")
+
+
+def _read_note(path: Path) -> Any:
+    with suppress(OSError, ValueError):
+        match json.loads(path.read_bytes()):
+            case {"format": 1, "value": value}:
+                return value
+    return None
+
+
+class Saved(NamedTuple):
+    """The `step` of a site's checkpoint at `path`, or 0 if it has none."""
+
+    step: int
+    path: str
 
 
 class ClipCall(NamedTuple):
@@ -188,6 +234,7 @@ class _Process:
         began: The time at which it has loaded Anabranch.
         on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
         on_save: Function that gets what such a script saves in a file, from then on.
+        can_save: Function that tells whether the site could be saved if its training ended now.
         end_check: Function that a check calls last, with the steps of the training. It may refuse the job.
     """
 
@@ -203,6 +250,7 @@ class _Process:
     began: float = field(default_factory=time.time)
     on_clip: Callable[[ClipCall], Any] | None = None
     on_save: Callable[[object], None] | None = None
+    can_save: Callable[[], bool] = lambda: True
     end_check: Callable[[int], None] | None = None
 
     @property
@@ -218,3 +266,10 @@ def note_checkpoint(path: str | os.PathLike[str]) -> None:
     """Call `HostedSite.add_checkpoint`, if this process is hosted."""
     if is_hosted():
         HostedSite.read().add_checkpoint(path)
+
+
+def note_saved(step: int, path: str | os.PathLike[str]) -> None:
+    """Tell the launcher, if this process has one, that the site can resume from that `step` with `path`."""
+    if is_hosted():
+        with suppress(StorageError):
+            HostedSite.read().write_note("saved", Saved(step, str(Path(path).resolve())))

@@ -29,6 +29,10 @@ OWN_COORDINATOR = "ANABRANCH_OWN_COORDINATOR"
 NEW_JOB = "ANABRANCH_NEW_JOB"
 """Environment variable, set by `anabranch host`: the same address, if that coordinator has never had a round."""
 
+JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
+"""Name of the environment variable that sets how many seconds a rank waits for the others to join."""
+_DEFAULT_JOIN_SECONDS = 1800.0  # The default timeout of torch.distributed.
+
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
 
@@ -330,3 +334,13 @@ def check_process_backends() -> None:
             f"Training in several processes is not supported on Windows. Use {flag('world', 'simulated')} without "
             f"{flag('processes')}, or run Anabranch in WSL."
         )
+
+
+def read_join_seconds(default: float | None = None) -> float:
+    """Return the seconds that a rank waits for others to join."""
+    try:
+        return float(os.environ.get(JOIN_SECONDS, default or _DEFAULT_JOIN_SECONDS))
+    except ValueError:
+        raise UsageError(
+            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
+        ) from None

@@ -20,8 +20,9 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, TypeVar
+from typing import IO, TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext
@@ -45,6 +46,11 @@ PCI_DEVICES = Path("/sys/bus/pci/devices")
 # The machine
 
 _BRIDGES = ("docker", "br-", "veth", "virbr", "vEthernet", "vmnet", "lxc", "cni")
+
+
+def is_wsl() -> bool:
+    """Return whether this is Linux inside Windows."""
+    return IS_LINUX and "microsoft" in platform.release().lower()
 
 
 def get_affinity() -> list[int]:
@@ -310,6 +316,12 @@ SIGKILL: int = getattr(signal, "SIGKILL", 9)
 SIGUSR1: int = getattr(signal, "SIGUSR1", -1)
 """The signal with which launchers ask their ranks to save and stop. On Windows, a number that no signal has."""
 
+SIGHUP: int = getattr(signal, "SIGHUP", -2)
+"""The signal of a closed terminal. On Windows, a number that no signal has."""
+
+_CONSOLE_ENDS = (2, 5, 6)  # CTRL_CLOSE_EVENT, CTRL_LOGOFF_EVENT and CTRL_SHUTDOWN_EVENT
+_CONSOLE_SECONDS = 5.0  # for which Windows waits before it ends the process
+
 SAVING_SIGNALS = (signal.SIGINT, signal.SIGTERM, *(() if IS_WINDOWS else (SIGUSR1,)))
 """The signals on which a run writes a checkpoint and stops."""
 
@@ -349,6 +361,25 @@ def detach_from_terminal() -> None:
         getattr(ctypes, "windll").kernel32.SetConsoleCtrlHandler(None, True)  # noqa: B009 - typed only on Windows
     else:
         os.setsid()
+
+
+@cache  # The handler must stay alive.
+def interrupt_on_console_close() -> Callable[[int], bool] | None:
+    """On Windows, let a closed console act as Ctrl-C, with the few seconds that the system grants for saving."""
+    if not IS_WINDOWS:
+        return None
+    import ctypes
+
+    def handle(event: int) -> bool:
+        if event in _CONSOLE_ENDS:
+            signal.raise_signal(signal.SIGINT)
+            time.sleep(_CONSOLE_SECONDS)  # The process ends when this returns.
+        return event in _CONSOLE_ENDS
+
+    windows: Any = ctypes
+    handler: Callable[[int], bool] = windows.WINFUNCTYPE(ctypes.c_int, ctypes.c_uint)(handle)
+    windows.windll.kernel32.SetConsoleCtrlHandler(handler, True)
+    return handler
 
 
 def signal_self(number: int) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from anabranch.utils.platforms import (
 
 _SLOW_DISK_BYTES_PER_SECOND = 100e6
 _LENGTH_BYTES = 8
+_PIECE_VALUES = 1 << 22
 
 
 def describe_blocking_write(size: int, seconds: float) -> str:
@@ -55,14 +56,19 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
     Tensors may share their storage. Tied ones are stored under each name, so that `load_state_dict` finds them all.
     """
     # Before 0.8, the library's writer holds the interpreter lock, which would silence a site's heartbeat.
-    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # That keeps each aligned.
-    header = _encode_header({name: tensors[name] for name in names}, metadata)
     with replacing(path) as partial:
         delete_file(partial, missing_ok=True)
         with partial.open("xb") as file:
-            file.write(header)
-            for name in names:
-                file.write(read_bytes(tensors[name]).data)
+            file.writelines(iter_file_bytes(tensors, metadata))
+
+
+def iter_file_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> Iterator[memoryview]:
+    """Yield the content of a safetensors file. A flat tensor on a GPU, or of repeated values, is copied in pieces."""
+    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # That keeps each aligned.
+    yield memoryview(_encode_header({name: tensors[name] for name in names}, metadata))
+    for tensor in map(tensors.__getitem__, names):
+        for piece in torch.split(tensor, _PIECE_VALUES) if tensor.dim() == 1 else [tensor]:
+            yield read_bytes(piece).data
 
 
 def _encode_header(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None) -> bytes:

@@ -42,6 +42,7 @@ from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, get_name, make_definition_error
 from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils import gpus
 from anabranch.utils.formatting import escape_unprintable, format_count
 from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.launch_info import is_hosted
@@ -555,7 +556,10 @@ class SplitFeed(Feed):
         """Return the result of `work`, which computes microbatches of a trainer's `loader`.
 
         If that runs out of memory, halve them and discard the step's gradients. `restart` must then begin it again.
+        If the last step has spilled into system memory, halve them before the next.
         """
+        if not self._has_part and gpus.take_spill(self._module.parameters()):
+            self._end_spill(loader)
         while True:
             try:
                 return work()
@@ -567,6 +571,13 @@ class SplitFeed(Feed):
             size = format_count(loader.capacity.microbatch, "example")
             notice(f"This site has run out of memory, and now computes at most {size} at once. The batch stays whole.")
             work = restart
+
+    def _end_spill(self, loader: PartLoader) -> None:
+        remedy = "Lower the batch of each forward pass, or use gradient checkpointing."
+        if loader.can_shrink:
+            loader.shrink()
+            remedy = f"It now computes at most {format_count(loader.capacity.microbatch, 'example')} at once."
+        self._warn(f"This site's GPU has spilled into system memory, which is slow. {remedy}")
 
     def _discard_step(self) -> None:
         self._has_part = False

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import safetensors.torch
@@ -20,6 +21,7 @@ from anabranch.errors import CheckpointError, UsageError, using_python_option_na
 from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
 from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.integrations.spread.connection import open_spread_session
+from anabranch.integrations.spread.handle import view_state
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
@@ -29,6 +31,7 @@ from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, check_strategy_form
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
+from anabranch.utils.tensorfile import iter_file_bytes, write_tensors
 
 FORMAT = 5
 """The format version of a rank's state, which is the content of a safetensors file.
@@ -337,15 +340,27 @@ class Attachment:
         """Whether the strategy's state can be saved: training is running, or `finish(keep_state=True)` ended it."""
         return self.is_active or self._final_state is not None
 
-    def serialize(self) -> bytes:
-        """Return this rank's strategy and optimizer state as the bytes of a safetensors file. Collective.
+    def save(self, path: Path) -> None:
+        """Write this rank's strategy and optimizer state to a safetensors file, without copying it. Collective.
 
         A framework's own checkpoint holds only rank 0's state. Call this while the module has the synchronized weights
         that the framework saves.
         """
+        with torch.no_grad(), ExitStack() as views:
+            write_tensors(path, self._collect(views))
+
+    def serialize(self) -> bytearray:
+        """Return the content of the file that `save` would write. Collective."""
+        content = bytearray()
+        with torch.no_grad(), ExitStack() as views:
+            for piece in iter_file_bytes(self._collect(views)):
+                content += piece
+        return content
+
+    def _collect(self, views: ExitStack) -> dict[str, Tensor]:
         checksums = self._compute_checksums()
         if self._final_state is None:
-            state = self.replica.state_dict()
+            state = view_state(self.replica, views)
         else:  # If the weights were changed after training, more training starts the strategy from them.
             state = self._final_state if checksums == self._final_checksums else {}
         tensors = {_STRATEGY + name: tensor for name, tensor in state.items()}
@@ -378,9 +393,7 @@ class Attachment:
         if nested:
             header["format"] = FORMAT
         tensors[_HEADER] = extra_state.encode("optimizer", header)
-        # safetensors rejects tensors that share memory.
-        layout = torch.contiguous_format
-        return safetensors.torch.save({k: x.to("cpu", copy=True, memory_format=layout) for k, x in tensors.items()})
+        return tensors
 
     def resume(self, content: bytes | None, checkpoint: object) -> None:
         """Restore this rank's strategy and optimizer state, after the trainer has loaded a checkpoint. Collective.

@@ -128,10 +128,17 @@ class JoinedTrainer:
         self.epoch_steps = self.epoch_steps and ENDLESS
         self._progress.set_length(self.steps, self.epoch_steps)
 
-    def save_on_failure(self, get_step: Callable[[], int], save: Callable[[], object]) -> None:
-        """Call `save`, which returns a checkpoint's path, if training fails while `get_step` gives the site's step."""
+    def save_on_failure(
+        self, get_step: Callable[[], int], save: Callable[[], object], end_step: Callable[[], None]
+    ) -> None:
+        """Call `save`, which returns a checkpoint's path, if training fails while `get_step` gives the site's step.
+
+        After a local step, the site may wait for the others before the trainer has counted it, which `end_step` does.
+        """
 
         def rescue() -> None:
+            if get_step() + 1 == self._progress.steps:
+                end_step()
             if get_step() != self._progress.steps:
                 return
             try:
@@ -139,7 +146,7 @@ class JoinedTrainer:
             except Exception as error:  # The error that ends training matters more.
                 notice(f"Step {get_step():,} could not be saved ({type(error).__name__}: {error}).")
 
-        self._progress.save_on_failure(rescue)
+        self._progress.save_on_failure(rescue, get_step)
 
     def make_shufflers(self, loaders: Sequence[object], undo: ExitStack, seed: int | None = None) -> list[Shuffler]:
         """Return what gives the `loaders` an order of this site's own, until `undo` closes. Collective."""

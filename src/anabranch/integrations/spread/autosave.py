@@ -16,6 +16,7 @@ from anabranch.errors import CheckpointError, StorageError, UsageError
 from anabranch.integrations.spread.directory import LoopDirectory
 from anabranch.integrations.spread.workers import Workers
 from anabranch.seeding import global_generators
+from anabranch.utils.hosted_site import note_saved
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -34,7 +35,7 @@ class Autosave:
     """The writer of what `collect` returns to `directory`. All methods are collective over the `workers`.
 
     It closes `undo` before it ends the process. A loop that `is_site` takes over its backup only with its first step,
-    and trains on if a checkpoint fails.
+    and trains on if a checkpoint fails. If the checkpoints are `unasked`, no failure of theirs ends the loop.
 
     Attributes:
         is_stopping: Whether SIGTERM has arrived.
@@ -48,6 +49,7 @@ class Autosave:
         undo: ExitStack,
         *,
         is_site: bool,
+        unasked: bool = False,
     ) -> None:
         self.is_stopping = False
         self._directory = directory
@@ -55,6 +57,7 @@ class Autosave:
         self._collect = collect
         self._undo = undo
         self._is_site = is_site
+        self._is_unasked = unasked
         directory.lock(workers.process, undo)
         self._number, self._last_rank = workers.max(max(directory.list_numbers(), default=0), workers.process)
         self._due_at = time.monotonic() + SAVE_SECONDS
@@ -110,7 +113,7 @@ class Autosave:
             if saved_last_rank not in (-1, self._last_rank):
                 raise CheckpointError(
                     f"The checkpoints in {directory.path} belong to {saved_last_rank + 1} process(es), but this loop "
-                    f"has {self._last_rank + 1}. Start as many, or pass another out."
+                    f"has {self._last_rank + 1}. Start as many, or {directory.fresh_start}."
                 )
             if not is_incomplete:
                 assert snapshot is not None
@@ -147,8 +150,9 @@ class Autosave:
             header, content = snapshot or self._collect()
             header |= {"last_rank": self._last_rank}
             self._directory.write(self._number, self._workers.process, header, content)
-        except (StorageError, OSError, MemoryError, RuntimeError) as error:
-            if not (may_fail and (isinstance(error, StorageError | OSError) or is_out_of_memory(error))):
+        except Exception as error:
+            lacks_room = isinstance(error, StorageError | OSError) or is_out_of_memory(error)
+            if not (self._is_unasked or (may_fail and lacks_room)):
                 raise
             has_failed = True
             cause = "There was not enough memory." if is_out_of_memory(error) else str(error)
@@ -159,6 +163,7 @@ class Autosave:
         else:
             self._newest = [self._directory.describe(self._number, header)]
             self._directory.delete_old(self._workers.process)
+            note_saved(header["steps"], self._directory.path)
         self._due_at = time.monotonic() + max(SAVE_SECONDS, _TRAINING_PER_PAUSE * (time.monotonic() - began))
         return not has_any_failed
 
@@ -203,9 +208,9 @@ class Autosave:
             self._stop()
 
     def _stop(self) -> None:
-        self.save()
+        has_saved = self._save(None, may_fail=False)
         self.is_stopping = False
-        if self._workers.process == 0:
+        if has_saved and self._workers.process == 0:
             announce(f"Saved a checkpoint in {self._directory.path} after SIGTERM. The same command resumes from it.")
         if callable(self._handler):  # The program decides by itself what the signal means.
             self._handler(signal.SIGTERM, None)

@@ -24,10 +24,12 @@ from anabranch.integrations.spread.autosave import (
 )
 from anabranch.integrations.spread.directory import LoopDirectory, is_complete
 from anabranch.integrations.spread.loop_arguments import LoopArguments
+from anabranch.integrations.spread.old_outputs import claim_directory
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.retries import list_rates, note_failure
 from anabranch.integrations.spread.runner import Runner
 from anabranch.integrations.spread.setup import Setup
+from anabranch.integrations.spread.site_copy import SiteCopy, find_other_schedulers
 from anabranch.integrations.spread.state import MODULE_PREFIX
 from anabranch.integrations.spread.wrappers import has_newly_loaded_state
 from anabranch.models.state import FROZEN, ModuleState
@@ -73,6 +75,9 @@ class LoopCheckpoints:
         self._device = runners[0].flat.parameters[0].device
         self._header: Mapping[str, Any] = {}
         self._autosave: Autosave | None = None
+        self._copy: SiteCopy | None = None
+        self._copied: Mapping[str, Any] = {}  # the header of the copy that the site had at its start
+        self._idle_error: Exception | None = None
 
     def start(self, arguments: LoopArguments, strategy: Strategy, undo: ExitStack) -> None:
         """Resume the loop if it has a checkpoint, and save it until `undo` closes."""
@@ -84,10 +89,17 @@ class LoopCheckpoints:
             "rates": list_rates(self._setup.optimizers),
         }
         sites = self._setup.elastic_group
-        autosave = Autosave(self._directory, progress.workers, self._collect, undo, is_site=sites is not None)
-        if snapshot := autosave.read():
-            self._check_header(snapshot[0])
-            self._restore(*snapshot)
+        self._copy = arguments.copy
+        self._idle_error = arguments.idle_error
+        autosave = Autosave(
+            self._directory, progress.workers, self._collect, undo, is_site=sites is not None, unasked=bool(self._copy)
+        )
+        if self._copy:
+            self._copied = self._directory.read_newest_header()
+            if not (arguments.plan.resumes or arguments.plan.is_new):
+                progress.before_first_batch = partial(self._resume_late, autosave)
+        if arguments.plan.resumes or not self._copy:
+            self._resume(autosave)
         if sites:
             sites.membership.activity.get_saved_times = autosave.get_saved_times
         elif not progress.has_ended:
@@ -103,6 +115,44 @@ class LoopCheckpoints:
         events.should_stop = lambda: autosave.is_stopping
         if arguments.is_finished and self._setup.site_processes and not progress.has_ended:
             raise CheckpointError("The last checkpoint in out is damaged. Take the model from another site.")
+
+    def _resume(self, autosave: Autosave) -> None:
+        if snapshot := autosave.read():
+            self._check_header(snapshot[0])
+            self._restore(*snapshot)
+
+    def _resume_late(self, autosave: Autosave, is_in_time: bool) -> None:
+        """Resume the site's copy unless the script has restored a state. After a batch, that is no longer in time."""
+        assert self._copy is not None
+        progress = self._progress
+        saved = self._copied["steps"]
+        is_own = self._setup.events.has_loaded_itself or self._copy.is_superseded(self._copied)
+        if progress.workers.max(is_own)[0]:
+            text = f"The script has restored a state of its own, so this site's copy of step {saved:,} is not used."
+        elif progress.steps >= saved:
+            return
+        elif is_in_time:
+            self._resume(autosave)
+            return
+        else:
+            text = (
+                f"This loop begins again, since it reads its data without replica.prepare. The copy of step {saved:,} "
+                f"is now in {self._directory.set_all_aside()}. To resume such a loop, pass out to spread."
+            )
+        if progress.workers.process == 0:
+            announce(text)
+
+    def note_own_state(self, *, is_loaded: bool = False) -> None:
+        """Note that the script has saved a state by itself, or that one `is_loaded` into the module."""
+        if self._copy and not is_loaded:
+            self._copy.note_own_state()
+        elif self._copy and not self._progress.own_steps:
+            self._copy.note_load()
+
+    def check_progress(self) -> None:
+        """Raise a `UsageError` if the loop is about to pass off another command's result as its own."""
+        if self._idle_error and not self._progress.own_steps:
+            raise self._idle_error
 
     def allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
         """Return a context in which SIGTERM saves and stops at once if that `is_allowed`, and otherwise waits."""
@@ -145,6 +195,9 @@ class LoopCheckpoints:
         return {name: x for name, x in tensors.items() if name not in toggled or len(self._setup.optimizers) == 1}
 
     def _end_step(self, autosave: Autosave) -> None:
+        if self._idle_error:  # The new job has extended the earlier one, whose checkpoints are now its own.
+            self._idle_error = None
+            claim_directory(self._directory, has_extended=True)
         sites = self._setup.elastic_group
         with sites.membership.activity.doing("saves") if sites else nullcontext():
             autosave.end_step()
@@ -167,21 +220,31 @@ class LoopCheckpoints:
             content["parameters"] = self._list_trained()
             content["buffers"] = self._drop_toggled(self._module_state.tensors())
         header = {**self._header, "steps": self._progress.steps, "has_ended": self._progress.has_ended}
+        if self._copy:
+            header |= self._copy.describe(self._copied)
+            content["other schedulers"] = [[type(x).__name__, x.state_dict()] for x in self._find_other_schedulers()]
         if (sites := self._setup.elastic_group) and sites.membership.position.round:
             header |= {"job": format_job(sites.membership.position.job_id), "sites": self._progress.describe_sites()}
         return header, content
+
+    def _find_other_schedulers(self) -> list[Any]:
+        return find_other_schedulers(self._setup.optimizers, [each.scheduler for each in self._progress.schedules])
+
+    def _is_complete(self, header: Mapping[str, Any]) -> bool:
+        """Return whether the checkpoint with `header` is loaded without the job. A copy's site has already joined."""
+        return not self._copy and is_complete(header, self._progress.length)
 
     def _list_trained(self) -> dict[str, Tensor]:
         trained = {id(p) for runner in self._runners for p in runner.flat.parameters}
         return {name: p for name, p in self._setup.module.named_parameters() if id(p) in trained}
 
     def _check_header(self, saved: Mapping[str, Any]) -> None:
-        parts = ["agreement"] if is_complete(saved, self._progress.length) else ["agreement", "options"]
+        parts = ["agreement"] if self._is_complete(saved) else ["agreement", "options"]
         old, new = ({name: x for part in parts for name, x in each[part].items()} for each in (saved, self._header))
         if differing := [name for name in old if new.get(name, old[name]) != old[name]]:
             raise CheckpointError(
                 f"This loop and its checkpoint in {self._directory.path} differ in {differing[0]}, which was "
-                f"{old[differing[0]]!s:.200}. Restore that, or pass another out."
+                f"{old[differing[0]]!s:.200}. Restore that, or {self._directory.fresh_start}."
             )
 
     @torch.no_grad()
@@ -202,7 +265,7 @@ class LoopCheckpoints:
         place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Release 0.5 stored none.
         # Loading lets a site enter its job, where it may at once describe its loop to a newcomer.
         self._progress.restore(content["order"], saved, place)
-        if is_complete(header, self._progress.length):
+        if self._is_complete(header):
             self._load_finished(content, saved)
             text = f"The loop in {path} has finished at step {saved:,}, and the module now has its weights."
         else:
@@ -212,10 +275,12 @@ class LoopCheckpoints:
             text = f"Resuming from step {saved:,} in {path}."
             if self._progress.steps > saved:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
+            if self._copy:
+                text += " The epochs that are finished will be empty. A loop without replica.prepare must skip them."
         set_random_states(content["random"], self._device)
         if self._setup.split:
             self._setup.split.notes.has_restored_torch = True
-        if self._progress.passes.lengths:
+        if self._progress.passes.lengths or content.get("other schedulers"):
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:
             announce(text)
@@ -234,8 +299,17 @@ class LoopCheckpoints:
         settings = [copy.deepcopy(state["param_groups"]) for state in content["optimizers"]]
         schedules = list(zip(self._progress.schedules, content["schedulers"], strict=True))
         random_states = content["random"]
+        others = content.get("other schedulers", [])
 
         def restore() -> None:
+            found = self._find_other_schedulers() if others else []
+            if [type(each).__name__ for each in found] != [name for name, _ in others]:
+                notice(
+                    "The script's schedulers are not those of its copy. Pass scheduler to spread, which restores it."
+                )
+                found = []
+            for scheduler, (_, state) in zip(found, others, strict=False):
+                scheduler.load_state_dict(state)
             for optimizer, groups in zip(self._setup.optimizers, settings, strict=True):
                 for group, saved in zip(optimizer.param_groups, groups, strict=False):
                     group.update({key: value for key, value in saved.items() if key != "params"})

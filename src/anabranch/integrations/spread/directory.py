@@ -9,6 +9,7 @@ import time
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.models import extra_state
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import check_local_path, make_folder, make_writable_folder
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 from anabranch.utils.tensorfile import write_tensors
 from anabranch.utils.torch_compat import to_local
@@ -36,9 +38,13 @@ class LoopDirectory:
     """The checkpoints in `out`. Those of a `site` with a lasting name have a folder of their own in it.
 
     If it has none, those at the URL `backup` are downloaded.
+
+    Attributes:
+        fresh_start: The phrase that tells a user how to do without these checkpoints.
     """
 
     def __init__(self, out: Any, site: str, backup: str | None = None) -> None:
+        self.fresh_start = "pass --new to the launcher" if is_hosted() else "pass another out"
         try:
             check_local_path(out, "out")
             self.path = Path(out, re.sub(r"^\.|[/:]", "-", site)).expanduser()
@@ -93,7 +99,7 @@ class LoopDirectory:
             if not (isinstance(value, Tensor) and value.layout is torch.strided):
                 return value
             name = str(len(tensors))
-            tensors[name] = to_local(value.detach()).to("cpu", copy=True, memory_format=torch.contiguous_format)
+            tensors[name] = to_local(value.detach())
             return {_TENSOR: name}
 
         tensors["content"] = extra_state.encode("optimizer or scheduler", _map_leaves(store, content))
@@ -123,6 +129,16 @@ class LoopDirectory:
         if path.exists():
             delete_tree(path)
         rename(self.locate(number, 0).parent, path)
+        return path
+
+    def set_all_aside(self) -> Path:
+        """Move all checkpoints to a new folder from which no loop resumes, and return that."""
+        path = next(each for number in count(1) if not (each := self.path / f"earlier-job-{number}").exists())
+        make_folder(path)
+        for number in self.list_numbers():
+            folder = self.locate(number, 0).parent
+            with suppress(FileNotFoundError):  # Another process of the site was faster.
+                rename(folder, path / folder.name)
         return path
 
     def delete_old(self, rank: int) -> None:

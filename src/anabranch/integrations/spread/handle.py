@@ -404,6 +404,8 @@ class Spread:
         if self._finished:
             return
         with self._guard(), self._undo:
+            if self._checkpoints:
+                self._checkpoints.check_progress()
             if "_progress" in vars(self):
                 self._progress.passes.run_deferred(math.inf)
                 self._progress.end_job()
@@ -518,10 +520,16 @@ class Spread:
         The state of a sharded module consists of DTensors, one per parameter. Give each site its own key.
         `torch.distributed.checkpoint` can then load it with another number of processes per site.
         """
-        self._reshard()
         self._exported_step = self.steps
+        if self._checkpoints:
+            self._checkpoints.note_own_state()
+        return self._export()
+
+    @with_default_modes
+    def _export(self, views: ExitStack | None = None) -> dict[str, Tensor]:
+        self._reshard()
         with torch.no_grad(), self._allow_signal(is_allowed=False):
-            state = self._format.export_runners((self.rank, self.size))
+            state = self._format.export_runners((self.rank, self.size), views)
             return state | self._format.export_module(_clone(self._get_local_tensors()))
 
     @with_default_modes
@@ -540,6 +548,8 @@ class Spread:
         if self._runners[0].has_ended and not self._finished:
             raise UsageError("Training has taken all its steps. Load only the module's weights, or call spread again.")
         self._setup.events.has_loaded_itself = True
+        if self._checkpoints:
+            self._checkpoints.note_own_state()
         if not self._load(state):
             saved = int(state["steps"])
             notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")
@@ -614,6 +624,8 @@ class Spread:
     def _announce_load(self) -> None:
         for runner in self._runners:
             runner.edits.announced = True
+        if self._checkpoints:
+            self._checkpoints.note_own_state(is_loaded=True)
 
     @contextmanager
     def _guard(self, *, is_whole: bool = False) -> Iterator[None]:
@@ -681,7 +693,7 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             from anabranch.integrations.spread.checkpoints import LoopCheckpoints
 
             replica._checkpoints = LoopCheckpoints(
-                setup, runners, progress, arguments.directory, replica._state, replica.state_dict, replica._load
+                setup, runners, progress, arguments.directory, replica._state, replica._export, replica._load
             )
             replica._checkpoints.start(arguments, replica.strategy, replica._undo)
         if site and site.generators:
@@ -711,6 +723,8 @@ def watch_hosted_loop(replica: Spread) -> None:
     saves = EarlySaves(setup.module)
 
     def note_save(content: object) -> None:
+        if replica._checkpoints and not progress.has_ended:
+            replica._checkpoints.note_own_state()
         is_common = replica._finished or replica._swapped or progress.has_ended or progress.is_exact
         is_local = not is_common and setup.elastic_group and replica.size > 1 and progress.own_steps
         is_checkpoint = replica._exported_step == replica.steps and not is_common  # It is for resuming this site.
@@ -731,6 +745,11 @@ def watch_hosted_loop(replica: Spread) -> None:
 def call_at_end(replica: Spread, function: Callable[[BaseException | None], None]) -> None:
     """Call `function` when the loop of `replica` ends, with the error that ends it, if any."""
     replica._undo.push(lambda _kind, error, _traceback: function(error))
+
+
+def view_state(replica: Spread, views: ExitStack) -> dict[str, Tensor]:
+    """Return the `state_dict` of `replica` without copies of its large tensors. It is valid until `views` closes."""
+    return replica._export(views)
 
 
 def get_progress(replica: Spread) -> "LoopProgress":

@@ -1,5 +1,6 @@
 """The arguments that make a call of `spread` a site of the job of `anabranch host` or `join`."""
 
+import atexit
 import inspect
 import os
 import shlex
@@ -14,7 +15,8 @@ from torch import nn
 from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
-from anabranch.integrations.spread.handle import Spread, call_at_end, list_abandoned, watch_hosted_loop
+from anabranch.integrations.spread.handle import Spread, call_at_end, get_progress, list_abandoned, watch_hosted_loop
+from anabranch.integrations.spread.site_copy import SiteCopy
 from anabranch.integrations.spread.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
@@ -23,7 +25,8 @@ from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, to_option_arguments
 from anabranch.utils.fields import DefaultStr
-from anabranch.utils.hosted_site import HostedSite, process
+from anabranch.utils.hosted_site import HostedSite, note_saved, process
+from anabranch.utils.interrupts import delay_interrupts
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
@@ -50,15 +53,16 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
         raise UsageError(
             "The program calls spread again for the same optimizer, before finish(). Call it once, before all epochs."
         )
-    may_resume = options.get("out") is not None
+    hosted = HostedSite.read()
     is_trainer = process.is_joining
+    may_resume = options.get("out") is not None
+    if not (may_resume or is_trainer or hosted.check or options.get("backup")):
+        options["out"] = SiteCopy(hosted, module)
+        may_resume = (hosted.read_note("saved") or [0])[0] > 0
     completing = joining(strategy, options, may_resume=may_resume)
     with nullcontext((strategy, options)) if is_trainer else completing as (strategy, options):
         replica = spread(module, optimizer, strategy, **options)
-    HostedSite.read().leave_receipt("joined")
-    process.has_trained = True
-    process.open_sites += 1
-    call_at_end(replica, _end_job)
+    _begin_job(hosted, replica)
     if not is_trainer:
         watch_hosted_loop(replica)
     return replica
@@ -118,10 +122,33 @@ def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -
         process.is_joining = False
 
 
-def _end_job(error: BaseException | None) -> None:
-    process.open_sites -= 1
-    if error is None:
-        process.job_number += 1
+def _begin_job(hosted: HostedSite, replica: Spread) -> None:
+    """Tell the launcher that the training of `replica` has begun, and later whether it has finished."""
+    progress = get_progress(replica)
+    hosted.leave_receipt("joined")
+    hosted.leave_receipt("unfinished")
+    if hosted.read_note("saved") is None:
+        note_saved(0, hosted.folder)
+    process.has_trained = True
+    process.open_sites += 1
+    process.can_save = progress.can_save
+    restore_interrupts = delay_interrupts()
+
+    def note_end() -> None:
+        if progress.has_ended:
+            hosted.withdraw_receipt("unfinished")
+
+    def end_job(error: BaseException | None) -> None:
+        atexit.unregister(note_end)
+        restore_interrupts()
+        process.can_save = lambda: True
+        process.open_sites -= 1
+        note_end()
+        if error is None and progress.has_ended:
+            process.job_number += 1
+
+    atexit.register(note_end)  # A loop with `steps` needs no `finish`.
+    call_at_end(replica, end_job)
 
 
 def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume: bool) -> tuple[str | None, bool]:

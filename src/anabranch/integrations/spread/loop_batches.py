@@ -41,6 +41,7 @@ class LoopBatches:
                 "replica.batches has already taken all steps of the job, so this epoch and any later ones are empty. "
                 "For a loop over epochs, write loader = replica.prepare(loader), and iterate over that."
             )
+        progress.begin_training()
         progress.confirm_entry()
         progress.end_if_due()
         split = self._setup.split

@@ -268,6 +268,7 @@ class Epochs:
     def _begin_pass(self, source: _Source) -> None:
         progress = self._progress
         passes = self._passes
+        progress.begin_training()
         progress.begin_passes()
         self._end_pass()
         if not progress.has_ended:

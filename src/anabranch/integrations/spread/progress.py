@@ -39,6 +39,7 @@ class LoopProgress:
         schedules: The schedules that follow the steps.
         after_step: Function that is called after each step but the last. In a prepared pass, it waits for the end of
             the batch, by which the loop has updated its schedule and its moving averages.
+        before_first_batch: Function that is called once. It gets whether no batch has been computed yet.
         end_training: Function that runs the last round.
         separate_noise: Function that keeps a site's random numbers apart from the others' in a batch of some step.
         passes: The place of a loop with prepared loaders.
@@ -53,6 +54,8 @@ class LoopProgress:
         self.workers = Workers(setup)
         self.schedules = list[Schedule]()
         self.after_step: Callable[[], None] = lambda: None
+        self.before_first_batch: Callable[[bool], None] | None = None
+        self._get_trainer_step: Callable[[], int] = lambda: self.steps
         self._setup = setup
         self._runners = runners
         self.end_training = end_training
@@ -290,6 +293,14 @@ class LoopProgress:
         self._sees_batches = True
         self.separate_noise(self.steps)
 
+    def begin_training(self, *, is_in_time: bool = True) -> None:
+        """Call `before_first_batch`, unless that has been done."""
+        function = self.before_first_batch
+        self.before_first_batch = None
+        if function:
+            with self._setup.guard():
+                function(is_in_time)
+
     def begin_passes(self) -> None:
         """Get ready for a pass over a prepared loader."""
         self.confirm_entry()
@@ -337,6 +348,7 @@ class LoopProgress:
             schedule.follow(self.steps)
 
     def _begin_step(self, overflow: bool) -> None:
+        self.begin_training(is_in_time=False)
         self.feed.begin_step(overflow=overflow)
         self.take_received()
         self.passes.run_deferred(self.passes.number)
@@ -419,9 +431,15 @@ class LoopProgress:
         sites.steps.wanted_ending = Ending.AFTER_STEP
         return False
 
-    def save_on_failure(self, save: Callable[[], None]) -> None:
+    def save_on_failure(self, save: Callable[[], None], get_trainer_step: Callable[[], int] | None = None) -> None:
         """Call `save` if the loop ends before its time with a state that is worth it, and needs no other process."""
         self._setup.events.rescue = partial(self._rescue, save)
+        self._get_trainer_step = get_trainer_step or self._get_trainer_step
+
+    def can_save(self) -> bool:
+        """Return whether the loop is between two steps, with its schedule and any trainer's count."""
+        is_counted = self._get_trainer_step() == self.steps and not self._owes_after_step
+        return self.has_ended or (is_counted and all(runner.is_whole for runner in self._runners))
 
     def rescue(self) -> None:
         """Save the loop as `save_on_failure` has arranged, because it is about to end."""

@@ -305,16 +305,24 @@ class Runner:
         if self._early_step.state is MeanState.OUTDATED:
             self.end_skipped_update()
 
-    def state(self) -> dict[str, Tensor]:
-        """Return a CPU copy of this rank's weights and strategy state for a checkpoint, without communicating."""
-        if self._setup.elastic_group and (self._is_waiting or (self.is_exact and self._loop.updating)):
-            with self.flat.using(slice(None)), self._setup.elastic_group.pausing() as replaced:
-                return collect_state(self.task, self.edits, built_in=self.built_in) | replaced
-        self.flat.pull(freeze=False)
-        edits = copy.copy(self.edits)  # the loop may still undo its edits
-        with self.synchronized.swapped_out(edits):
-            self._inspect(edits)
-            return collect_state(self.task, edits, built_in=self.built_in)
+    def state(self, views: ExitStack | None = None) -> dict[str, Tensor]:
+        """Return a CPU copy of this rank's weights and strategy state for a checkpoint, without communicating.
+
+        With `views`, the tensors are not copied, and are valid only until that closes.
+        """
+        with ExitStack() as own:
+            stack = views or own
+            edits = self.edits
+            replaced = dict[str, Tensor]()
+            if self._setup.elastic_group and (self._is_waiting or (self.is_exact and self._loop.updating)):
+                stack.enter_context(self.flat.using(slice(None)))
+                replaced = stack.enter_context(self._setup.elastic_group.pausing())
+            else:
+                self.flat.pull(freeze=False)
+                edits = copy.copy(edits)  # the loop may still undo its edits
+                stack.enter_context(self.synchronized.swapped_out(edits))
+                self._inspect(edits)
+            return collect_state(self.task, edits, built_in=self.built_in, copies=views is None) | replaced
 
     def check_all_loading(self) -> None:
         """Raise an error on all ranks unless all of them are about to load a checkpoint. Collective."""

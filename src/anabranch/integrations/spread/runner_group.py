@@ -1,6 +1,7 @@
 """The `Runner` objects that together run the strategy on the parameters of one optimizer."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from functools import reduce
 
 import torch
@@ -29,9 +30,9 @@ class RunnerGroup:
             groups = [{name: p for name, p in parameters.items() if p.dtype == dtype} for dtype in dtypes]
         self.runners = [Runner(setup, number, group, strategy, covered=self._parameters) for group in groups]
 
-    def state(self) -> dict[str, Tensor]:
-        """Return a host copy of the weights and of the strategy's state, without communicating."""
-        states = [runner.state() for runner in self.runners]
+    def state(self, views: ExitStack | None = None) -> dict[str, Tensor]:
+        """Return the weights and the strategy's state, as `Runner.state` does."""
+        states = [runner.state(views) for runner in self.runners]
         if len(states) == 1:
             return states[0]
         dtype = reduce(torch.promote_types, (p.dtype for p in self._parameters), torch.float32)

@@ -19,16 +19,17 @@ RECIPE = "split recipe"
 """Name of the entry that holds the batch of a job which splits it."""
 
 
-def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bool) -> dict[str, Tensor]:
-    """Return a CPU copy of the step count, the weights and the distributed strategy's state, for a checkpoint.
+def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bool, copies: bool) -> dict[str, Tensor]:
+    """Return the step count, the weights and the distributed strategy's state, as CPU `copies` or as they are.
 
     `task` holds that state, and `edits` adds its record of weights that the user has overwritten. Unless the strategy
     is `built_in` (one of Anabranch's own), first wait for its pending communication.
     """
     # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
     tensors = task.state(settle=not built_in).tensors | {EDITS: edits.state()}
-    copies = {name: copy_to_host(x) for name, x in tensors.items()}
-    return {"steps": torch.tensor(task.steps, device="cpu")} | copies
+    if copies:
+        tensors = {name: copy_to_host(x) for name, x in tensors.items()}
+    return {"steps": torch.tensor(task.steps, device="cpu")} | tensors
 
 
 def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:

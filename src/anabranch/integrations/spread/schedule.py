@@ -28,20 +28,21 @@ class Schedule:
     """The follower of a `scheduler` that the loop advances after each optimizer step, or after each pass.
 
     Attributes:
+        scheduler: That scheduler, without any wrapper of Accelerate.
         is_per_pass: Whether the loop has prepared passes, and has never advanced the scheduler within one. Empty
             passes then move it. It is None until the loop's kind is known.
     """
 
     def __init__(self, scheduler: Any) -> None:
-        self._scheduler = getattr(scheduler, "scheduler", scheduler)
-        if not (hasattr(self._scheduler, "state_dict") and hasattr(self._scheduler, "optimizer")):
+        self.scheduler = getattr(scheduler, "scheduler", scheduler)
+        if not (hasattr(self.scheduler, "state_dict") and hasattr(self.scheduler, "optimizer")):
             raise UsageError(
                 f"scheduler must be one of torch.optim.lr_scheduler, got {type(scheduler).__name__}. Remove it, and "
                 "derive the learning rate from replica.steps."
             )
         # Accelerate's wrapper takes a step for each process.
         self._pace = 1 if getattr(scheduler, "split_batches", True) else max(1, count_process_group_ranks())
-        self._follows = not isinstance(self._scheduler, ReduceLROnPlateau)
+        self._follows = not isinstance(self.scheduler, ReduceLROnPlateau)
         self.is_per_pass: bool | None = None
         self._initial = copy.deepcopy(self.state_dict())
         self._steps = 0
@@ -54,17 +55,17 @@ class Schedule:
     @property
     def plateau(self) -> ReduceLROnPlateau | None:
         """The scheduler, if it follows a metric."""
-        return self._scheduler if isinstance(self._scheduler, ReduceLROnPlateau) else None
+        return self.scheduler if isinstance(self.scheduler, ReduceLROnPlateau) else None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the scheduler, with the learning rates from which some compute their next."""
-        rates = [group["lr"] for group in self._scheduler.optimizer.param_groups]
-        return {"scheduler": self._scheduler.state_dict(), "rates": rates, "follows": self._follows}
+        rates = [group["lr"] for group in self.scheduler.optimizer.param_groups]
+        return {"scheduler": self.scheduler.state_dict(), "rates": rates, "follows": self._follows}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` has returned."""
-        self._scheduler.load_state_dict(state["scheduler"])
-        for group, rate in zip(self._scheduler.optimizer.param_groups, state["rates"], strict=True):
+        self.scheduler.load_state_dict(state["scheduler"])
+        for group, rate in zip(self.scheduler.optimizer.param_groups, state["rates"], strict=True):
             group["lr"] = rate
         self._follows = state["follows"]
         self._steps = _JUMPED
@@ -108,7 +109,7 @@ class Schedule:
         if self._read_position() > steps * self._pace:
             self.rewind()
             self._steps = steps
-        advance_scheduler(self._scheduler, steps * self._pace - self._read_position())
+        advance_scheduler(self.scheduler, steps * self._pace - self._read_position())
         self._position = self._read_position()
 
     def _check_pace(self) -> None:
@@ -128,7 +129,7 @@ class Schedule:
             )
 
     def _read_position(self) -> int:
-        state = self._scheduler.state_dict()
+        state = self.scheduler.state_dict()
         if "last_epoch" not in state:  # ChainedScheduler keeps no count of its own.
             state = state.get(INNER_SCHEDULERS, [{}])[0]
         if "last_epoch" not in state:

@@ -127,7 +127,8 @@ def flatten_parameters(
     offloads = bool(catalogue.name_of(strategy)) and getattr(strategy, "offload", None) is True
     on_host = is_half and device.type == "cuda" and (offloads or is_checked())
     if setup.elastic_group and catalogue.name_of(strategy) == AUTO and device.type == "cuda":
-        on_host = should_offload(cast(Any, strategy).offload, [to_local(p) for p in parameters])
+        frozen_bytes = sum(to_local(p).nbytes for p in setup.module.parameters() if not p.requires_grad)
+        on_host = should_offload(cast(Any, strategy).offload, [to_local(p) for p in parameters], frozen_bytes)
         strategy = replace(cast(Any, strategy), offload=False)
     on_host |= is_portable(device)
     flat = FlatParameters(

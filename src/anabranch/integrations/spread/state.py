@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -51,11 +52,11 @@ class StateFormat:
 
             self._sharded = [sharded_state.ShardedState(shards, runner) for runner in self._runners]
 
-    def export_runners(self, place: tuple[int, int]) -> dict[str, Tensor]:
-        """Return the header and the runners' entries. `place` is this rank and the number of ranks."""
+    def export_runners(self, place: tuple[int, int], views: ExitStack | None) -> dict[str, Tensor]:
+        """Return the header and the entries of `Runner.state`. `place` is this rank and the number of ranks."""
         state = {_HEADER: self._make_header(place)}
         for number, group in enumerate(self._groups):
-            entries = self._sharded[number].export(group.state()) if self._setup.shard_group else group.state()
+            entries = self._sharded[number].export(group.state()) if self._setup.shard_group else group.state(views)
             state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
         if self._setup.split and (notes := self._setup.split.notes.describe(with_present=True)):
             state[_NOTES] = torch.frombuffer(bytearray(json.dumps(notes).encode()), dtype=torch.uint8)

@@ -1,5 +1,6 @@
 """Temporary replacement of a rank's own weights with weights common to all ranks, for `Spread.synchronized`."""
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from anabranch.integrations.spread.status import GroupStatus
 from anabranch.integrations.spread.weight_edits import WeightEditDetector
 from anabranch.models.flat import FlatParameters, split_into_views
 
+_PIECE = 1 << 20
 _ROUNDING = 1e-6  # a relative change that is not an edit, such as that from merging and unmerging an adapter
 
 
@@ -89,28 +91,33 @@ class SynchronizedWeights:
             edits.announced = True
             yield
         else:
-            synchronized = self._replace_weights(self._swapped.local)
+            swapped = self._swapped
+            self._replace_weights(swapped.local)
             try:
                 yield
             finally:
-                self._replace_weights(synchronized)
+                self._replace_weights(swapped.synchronized)
 
     def _differs_from(self, weights: Tensor) -> bool:
         """Return whether the module's parameters differ from the flat tensor `weights` by more than rounding errors."""
         self._flat.pull(freeze=False)
         parameters = self._flat.parameters
         return any(
-            (new.cpu() - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
+            _measure_distance(new, old) > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
             for p, new, old in zip(parameters, self._flat.parts, split_into_views(weights, parameters), strict=True)
         )
 
-    def _replace_weights(self, weights: Tensor) -> Tensor:
-        """Copy the flat tensor `weights` into the module, and return a CPU copy of the module's previous weights."""
+    def _replace_weights(self, weights: Tensor) -> None:
+        """Copy the flat tensor `weights` into the module."""
         self._flat.pull(freeze=False)
-        previous = copy_to_host(self._flat.weights)
         self._flat.weights.copy_(weights)
         self._flat.push()
-        return previous
+
+
+def _measure_distance(new: Tensor, old: Tensor) -> float:
+    """Return the norm of the difference, without a temporary tensor of its size."""
+    pairs = zip(torch.split(new.flatten(), _PIECE), torch.split(old.flatten(), _PIECE), strict=True)
+    return math.hypot(*(float((x.cpu() - y).norm()) for x, y in pairs))
 
 
 def copy_to_host(x: Tensor) -> Tensor:

@@ -162,7 +162,7 @@ def has_loaded_state(optimizer: Optimizer) -> bool:
     return keys[0] != "params" == keys[-1] and any(state.get("step", 1) for state in states)
 
 
-def _find_instances(kind: type) -> list[Any]:
+def find_instances(kind: type) -> list[Any]:
     """Return the live instances of `kind` and of its subclasses.
 
     `gc.get_objects` would also touch objects that another thread is destroying, and so corrupt the memory.
@@ -275,7 +275,7 @@ class NoSyncHook:
             self._disable_replicate(part)
         if is_compiler_loaded() and dist.is_initialized() and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
-            for wrapper in _find_instances(DistributedDataParallel):
+            for wrapper in find_instances(DistributedDataParallel):
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):
                     self._disable_sync(wrapper)
 

@@ -25,6 +25,7 @@ _ALLOWED_FOR_ALL = 10.0  # Weights that begin at zero give no scale, and a warm-
 _SMALLEST_REFERENCE = 0.003  # of the weights' norm. A smaller update harms nothing, however quiet the rounds were.
 _MEMORY = 0.95  # The share of the largest earlier norm that still counts one round later.
 _TOLERANCE = 1e-3  # Different processors round differently, so the common weights may drift a little.
+_DRIFT = _TOLERANCE / 4  # An optimizer with 8-bit moments magnifies that, in small jumps.
 
 
 class Arrival(NamedTuple):
@@ -253,8 +254,13 @@ def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
     return reasons
 
 
-def _are_close(one: Sequence[float], other: Sequence[float]) -> bool:
-    tolerance = _TOLERANCE * min(max(map(abs, one), default=0), max(map(abs, other), default=0))
+def are_drifting(headers: Sequence[Header]) -> bool:
+    """Return whether the common weights of some sites are on their way to the difference at which one is dropped."""
+    return not all(_are_close(headers[0].sample, header.sample, _DRIFT) for header in headers)
+
+
+def _are_close(one: Sequence[float], other: Sequence[float], limit: float = _TOLERANCE) -> bool:
+    tolerance = limit * min(max(map(abs, one), default=0), max(map(abs, other), default=0))
     return all(abs(x - y) <= tolerance for x, y in zip(one, other, strict=True))
 
 

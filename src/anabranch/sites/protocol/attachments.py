@@ -43,7 +43,7 @@ def start_attachments(
 
 def forward_attachments(mean: Mean, attachments: Mapping[str, Attachment], rows: Mapping[str, Tensor]) -> Mean:
     """Return `mean` with the `rows` of those `attachments` that a newcomer needs."""
-    forwarded = {name: x for name, x in rows.items() if attachments[name].is_forwarded}
+    forwarded = {name: x for name, x in rows.items() if name in attachments and attachments[name].is_forwarded}
 
     def pack(slices: Sequence[slice]) -> Mapping[str, Tensor]:
         return {**mean.pack(slices), **forwarded}

@@ -20,7 +20,7 @@ from torch.autograd.profiler import record_function
 
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import REGULAR, Job
-from anabranch.sites.log.verdicts import Arrival, Header, find_mismatches, parse_arrival, weigh_updates
+from anabranch.sites.log.verdicts import Arrival, Header, are_drifting, find_mismatches, parse_arrival, weigh_updates
 from anabranch.sites.protocol.attachments import Attachment, start_attachments
 from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.transfer import Mean
@@ -46,7 +46,8 @@ class Proposal(NamedTuple):
     last round. A site whose step, `length` or `sample` differs from those of the other sites is removed from the job.
 
     `forward` returns what a newcomer needs of the result of `exchange`, or None if it cannot follow this round.
-    `choice` is that of `Arrive`. The `attachments` travel beside the update, by name.
+    `choice` is that of `Arrive`. The `attachments` travel beside the update, by name. If the samples drift apart,
+    all sites call `refresh` after the exchange, and its tensors join the attachments that they have received.
     """
 
     arrival: Arrival
@@ -57,6 +58,7 @@ class Proposal(NamedTuple):
     forward: Callable[[Any], Mean | None] = lambda _: None
     choice: str | None = None
     attachments: Mapping[str, Attachment] = {}
+    refresh: Callable[[Mesh], Mapping[str, Tensor]] | None = None
 
 
 class Mismatches(RuntimeError):
@@ -180,6 +182,8 @@ class Exchanger:
         if is_repeated:
             del outcome, first
             outcome = exchange(weight)
+        if proposal.refresh and not is_alone and are_drifting(headers):
+            outcome = outcome[0], {**outcome[1], **proposal.refresh(mesh)}
         return Ballot(job.attempt, *outcome, began, system.now(), early is not None, is_repeated)
 
     def _exchange(

@@ -12,9 +12,15 @@ from anabranch.sites.protocol.links import Links
 from anabranch.sites.system import WaitClock
 from anabranch.sites.transport.client import JobClient
 from anabranch.utils.formatting import format_count, format_name_list
+from anabranch.utils.launch_info import is_hosted
 
 _FIRST_CONTACT_SECONDS = 120.0
 _LONG_PAUSE_SECONDS = 60.0
+_ASK_HOST = "Ask the host whether its job has finished or was stopped, and check that this machine can reach it."
+_START_COORDINATOR = (
+    "Start it with `anabranch coordinator`, check that this machine can reach it, and use the address that it prints. "
+    "That begins with https:// if it has keys."
+)
 
 
 class JobWatcher:
@@ -120,10 +126,10 @@ def check_wait(client: JobClient, seconds: float, limit: float, obstacle: str) -
     """Raise an error if a wait of some `seconds` for the `obstacle` is too long."""
     # A coordinator that has never answered is more likely a wrong address than an outage.
     if client.job is None and seconds > min(limit, _FIRST_CONTACT_SECONDS):
+        remedy = _ASK_HOST if is_hosted() else _START_COORDINATOR
         raise CoordinatorSilent(
             f"The coordinator at {client.coordinator} has not answered for {seconds:.0f} s"
-            f"{_describe_problem(client)}. Start it with `anabranch coordinator`, check that this machine can reach "
-            "it, and use the address that it prints. That begins with https:// if it has keys."
+            f"{_describe_problem(client)}. {remedy}"
         )
     if seconds > limit:
         raise CommunicationError(

@@ -9,7 +9,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import hash_tensors
 from anabranch.sites import Arrival, Membership, Mesh, Proposal, SiteProcesses, get_name
-from anabranch.strategies.multisite.last_bits import Correction, apply_corrections, find_corrections
+from anabranch.strategies.multisite.last_bits import Correction, apply_corrections, exchange_corrections
 from anabranch.strategies.multisite.site_state import SiteState
 from anabranch.strategies.multisite.site_statistics import SiteStatistics
 from anabranch.strategies.sync.equalizing import Entry, Equalized, combine_checksums, equalize
@@ -60,10 +60,7 @@ class Closing:
         def share(mesh: Mesh | None, _weight: float) -> tuple[Equalized, list[Correction]]:
             if mesh is None:
                 return Equalized(), []
-            compare = partial(find_corrections, fragments=fragments, spans=spans)
-            corrections = [each for of_link in mesh.map(compare) for each in of_link]
-            if mesh.layout is None and membership.processes.has_copies and membership.processes.rank:
-                corrections = []  # Each copy has found all of them, and the site adds up what its copies have found.
+            corrections = exchange_corrections(mesh, fragments, spans, membership.processes)
             return self._equalize(entries, mesh), corrections
 
         proposal = Proposal(arrival, 0, sums, share, attachments=self._statistics.attach(holders, self._weight))

@@ -31,6 +31,7 @@ from anabranch.sites import (
     Layout,
     Mean,
     Membership,
+    Mesh,
     Position,
     Proposal,
     Rejoined,
@@ -49,6 +50,7 @@ from anabranch.strategies.multisite.exact_state import ExactState, list_per_weig
 from anabranch.strategies.multisite.interruption import Interruption
 from anabranch.strategies.multisite.job_steps import JobSteps, Work
 from anabranch.strategies.multisite.joint_stopping import JointStopping, get_criterion
+from anabranch.strategies.multisite.last_bits import Correction, apply_corrections, exchange_corrections
 from anabranch.strategies.multisite.round_work import RoundWork
 from anabranch.strategies.multisite.site_loop import SiteChooser, SiteLoop
 from anabranch.strategies.multisite.site_mean import SiteMean
@@ -60,7 +62,9 @@ from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.rate_factor import RateFactor
 from anabranch.utils.portable import wait_for
+from anabranch.utils.status import announce
 
+_REFRESH = "refresh"
 _MODULE = "module state."
 _LOOP = "loop state"
 _MAX_LEFT_OUT = 3
@@ -125,6 +129,7 @@ class ElasticGroup:
         self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._is_ending = False
         self._has_new_round = False
+        self._has_reported_refresh = False
         self._left_out = 0  # rounds in a row
         self._expected_sample: tuple[Position | None, list[float]] = (None, [])
 
@@ -475,6 +480,35 @@ class ElasticGroup:
             self._position_before_step = self._position.clone()
         self._store_position()
         self._has_new_round = True
+
+    def find_refresh(self, mesh: Mesh) -> dict[str, Tensor]:
+        """Return what gives this site the weights of the oldest again, within the round of an exact step."""
+        fragments = self._roles.list_global_weights(self._task.registered)
+        corrections = exchange_corrections(mesh, fragments, self._spans, self.membership.processes)
+        flips = {f"{_REFRESH} {each.number} {each.start}": each.flips for each in corrections}
+        return {_REFRESH: torch.empty(0, device="cpu"), **flips}
+
+    def apply_refresh(self) -> None:
+        """Apply what `find_refresh` has returned, if the round that was just committed has called it. Collective."""
+        attached = self.membership.attached
+        if _REFRESH not in attached:
+            return
+        names = [name.split() for name in attached if name.startswith(f"{_REFRESH} ")]
+        corrections = [Correction(int(x[1]), int(x[2]), attached[" ".join(x)]) for x in names]
+        fragments = self._roles.list_global_weights(self._task.registered)
+        with self.using_weights(slice(None), writes=True):
+            apply_corrections(fragments, corrections, self.membership.processes)
+            parts = self._task.objective.weights.split_with_sizes([len(x) for x in fragments])
+            for part, fragment in zip(parts, fragments, strict=True):
+                part.copy_(fragment)
+        if self.state.flat:
+            self.state.flat.push()
+        if not self._has_reported_refresh and self.membership.processes.rank == 0:
+            self._has_reported_refresh = True
+            announce(
+                "The sites' weights drift apart, as they do if an 8-bit optimizer magnifies rounding. Whenever that "
+                "grows, all take those of the oldest site."
+            )
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note and complete the `mean` update of the weights in `span`, whose round has just finished. Collective."""

@@ -128,11 +128,13 @@ def average_gradient(sites: "ElasticGroup", own: Contribution, taken: int) -> tu
             sealed.exchange,
             forward=sealed.forward,
             attachments=notes_exchange.attach(),
+            refresh=sites.find_refresh,
         )
         proposal = sites.complete_proposal(proposal, exchange.span, len(own.gradient), sealed.sums)
     with record_function("anabranch::commit"):
         pending = sites.submit(proposal)
         outcome, weight = sites.wait_for_commit(pending)
+    sites.apply_refresh()
     notes = notes_exchange.read(sites.membership.attached)
     last = sites.membership.last
     has_weight = bool(last and any(last.weights.values()))

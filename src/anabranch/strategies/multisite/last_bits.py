@@ -1,4 +1,4 @@
-"""The removal of rounding differences between the common weights of the sites, at the end of a job.
+"""The removal of rounding differences between the common weights of the sites, if they grow and at the end.
 
 Devices round differently. torch's kernels also treat the last few elements of a tensor differently, and the shards of
 unequal sites end in different places. So the sites compare a checksum of each block, and take the blocks that differ
@@ -7,12 +7,13 @@ from the oldest.
 
 import zlib
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from anabranch.sites import Route, SiteProcesses
+from anabranch.sites import Mesh, Route, SiteProcesses
 
 _BLOCK = 1 << 14  # elements
 
@@ -23,6 +24,16 @@ class Correction(NamedTuple):
     number: int
     start: int
     flips: Tensor
+
+
+def exchange_corrections(
+    mesh: Mesh, fragments: Sequence[Tensor], spans: Sequence[range], processes: SiteProcesses
+) -> list[Correction]:
+    """Return this process's part of what makes the `fragments` equal to those of the oldest site of `mesh`."""
+    compare = partial(find_corrections, fragments=fragments, spans=spans)
+    corrections = [each for of_link in mesh.map(compare) for each in of_link]
+    # Each copy has found all of them, and the site adds up what its copies have found.
+    return [] if mesh.layout is None and processes.has_copies and processes.rank else corrections
 
 
 def find_corrections(route: Route, fragments: Sequence[Tensor], spans: Sequence[range]) -> list[Correction]:

@@ -151,14 +151,17 @@ def train_in_rounds(
     rounds.end()
 
 
-def should_offload(option: int, weights: Sequence[Tensor]) -> bool:
+def should_offload(option: int, weights: Sequence[Tensor], frozen_bytes: int = 0) -> bool:
     """Return whether a site of `auto` keeps its state for these `weights` on the host. `option` is the user's choice.
 
     The memory of the activations is not known yet, so the state may take only a small share of what is left for them.
+    It takes none if the model is mostly `frozen_bytes`, since moving it then costs little beside a step.
     """
     device = weights[0].device
     if not is_unset_switch(option) or device.type != "cuda":
         return bool(option)
+    if frozen_bytes > sum(x.nbytes for x in weights):
+        return True
     free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     left = free - _TRAINING_COPIES * sum(x.nbytes for x in weights)
     return _STATE_COPIES * torch.float32.itemsize * sum(x.numel() for x in weights) > _STATE_SHARE * left

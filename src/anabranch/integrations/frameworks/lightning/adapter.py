@@ -19,7 +19,7 @@ from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import FirstPass, LightningSplit
 from anabranch.integrations.spread.progress import LoopProgress
-from anabranch.utils.hosted_site import note_checkpoint
+from anabranch.utils.hosted_site import note_checkpoint, note_saved
 
 
 class LightningAdapter(Adapter):
@@ -104,11 +104,14 @@ def _measure_length(trainer: Any) -> Length:
 def _save(
     attachment: Attachment, trainer: Any, save: Callable[..., None], path: Any, *args: Any, **keywords: Any
 ) -> None:
-    if not (args[0] if args else keywords.get("weights_only")):
+    is_whole = not (args[0] if args else keywords.get("weights_only"))
+    if is_whole:
         note_checkpoint(path)
     _share_averages(attachment, trainer)
     with attachment.synchronized():
         save(path, *args, **keywords)
+    if is_whole and attachment.has_state:
+        note_saved(trainer.global_step, path)
 
 
 def _share_averages(attachment: Attachment, trainer: Any) -> None:

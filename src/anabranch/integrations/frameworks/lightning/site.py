@@ -16,6 +16,8 @@ from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
+from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.launch_info import is_hosted
 
 
 class _Repeated:
@@ -81,8 +83,17 @@ class LightningSite:
         for callback in trainer.checkpoint_callbacks:
             if getattr(callback, "monitor", None) and hasattr(callback, compat.SKIPS_SAVING):
                 attachment.intercept(callback, compat.SKIPS_SAVING, lambda check, x: check(x) or self._is_late)
-        if folder := getattr(trainer.checkpoint_callback, "dirpath", None):
-            job.save_on_failure(lambda: int(trainer.global_step), lambda: self._save_checkpoint(folder))
+        folder = getattr(trainer.checkpoint_callback, "dirpath", None)
+        if folder := folder or (str(HostedSite.read().copies) if is_hosted() else None):
+            job.save_on_failure(lambda: int(trainer.global_step), lambda: self._save_checkpoint(folder), self._end_step)
+
+    def _end_step(self) -> None:
+        epoch = self._epoch
+        epoch.automatic_optimization.optim_progress.optimizer.step.increment_completed()
+        with catch_warnings(action="ignore"):  # torch has not yet seen the end of the optimizer's step
+            for interval in ("step", "epoch") if epoch.batch_progress.is_last_batch else ("step",):
+                epoch.update_lr_schedulers(interval, update_plateau_schedulers=False)
+        epoch.batch_progress.increment_processed()
 
     def _save_checkpoint(self, folder: str) -> str:
         path = f"{folder}/interrupted.ckpt"

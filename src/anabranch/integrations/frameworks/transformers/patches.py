@@ -21,8 +21,8 @@ from anabranch.integrations.frameworks.ddp_sites import DDPSite
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.utils.files import make_folder, write_bytes
-from anabranch.utils.hosted_site import note_checkpoint
+from anabranch.utils.files import make_folder
+from anabranch.utils.hosted_site import note_checkpoint, note_saved
 from anabranch.utils.status import logger
 
 
@@ -100,21 +100,22 @@ class _Saving:
         """
         with ExitStack() as stack:
             (self._until_hooks_end or stack).enter_context(self._attachment.synchronized())
-            if not self._trainer.args.save_only_model:
-                self._write_state()
+            folder = None if self._trainer.args.save_only_model else self._write_state()
             yield
+            if folder:
+                note_saved(self._trainer.state.global_step, folder)
 
-    def _write_state(self) -> None:
+    def _write_state(self) -> Path:
         attachment = self._attachment
         trainer = self._trainer
         folder = Path(get_output_folder(trainer, self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
         with attachment.aborting():
-            content = attachment.serialize()
+            note_checkpoint(folder)
+            make_folder(folder)
+            attachment.save(get_state_path(folder, attachment.rank))
             with attachment.connect() as comm:
-                note_checkpoint(folder)
-                make_folder(folder)
-                write_bytes(get_state_path(folder, attachment.rank), content)
                 comm.barrier()
+        return folder
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 import inspect
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,8 @@ from anabranch.integrations.frameworks.transformers.split import (
 )
 from anabranch.integrations.spread.schedule import advance_scheduler
 from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.launch_info import is_hosted
 
 _TIMES = ("_runtime", "_per_second", "_preparation_time")
 
@@ -82,8 +84,26 @@ class TrainerSite:
         attachment.wrap(trainer, "evaluate", self._evaluating)
         attachment.wrap(trainer, LOG_SAVE_EVALUATE, self._deciding)
         attachment.wrap(trainer, FINALIZE_TRAINING, self._ending)
-        if trainer.args.save_strategy != "no":
-            job.save_on_failure(lambda: int(trainer.state.global_step), self._save_checkpoint)
+        saves = trainer.args.save_strategy != "no"
+        if is_hosted() and (trainer.args.save_only_model or not saves):
+            job.save_on_failure(lambda: int(trainer.state.global_step), self._save_copy, self._end_step)
+        elif saves:
+            job.save_on_failure(lambda: int(trainer.state.global_step), self._save_checkpoint, self._end_step)
+
+    def _end_step(self) -> None:
+        trainer = self._trainer
+        if not (trainer.accelerator.optimizer_step_was_skipped or _follows_metric(trainer.lr_scheduler)):
+            advance_scheduler(trainer.lr_scheduler, 1)
+        trainer.state.global_step += 1
+
+    def _save_copy(self) -> Path:
+        """Save a trainer that makes no checkpoints in the launcher's folder."""
+        args = self._trainer.args
+        changes = {"output_dir": str(HostedSite.read().copies), "save_total_limit": 1}
+        with ExitStack() as undo:
+            for name, value in (changes | {"save_only_model": False, "push_to_hub": False}).items():
+                self._attachment.replace(args, name, value, undo)
+            return self._save_checkpoint()
 
     def _save_checkpoint(self) -> Path:
         trainer = self._trainer

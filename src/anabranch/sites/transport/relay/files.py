@@ -4,7 +4,8 @@ The site sends one text: "offer", or a JSON list with the hash and the first mis
 The coordinator answers with the offer, or with those bytes in order. The site acknowledges each binary message with an
 empty text. A text from the coordinator instead names a file that is no longer the offered one.
 
-The site's text may also be "digest", for that of the offer, or "mismatch" and some words on how its program differs.
+The site's text may also be "mismatch" and some words on how its program differs. Or it is "visit", the step that the
+site has saved, and 1 if it trains. The answer to that is the offer's digest, or "finished" once the job has.
 
 The coordinator keeps only as many bytes in flight as delay its link by a little, as in LEDBAT (RFC 6817, without its
 filters). A full queue there would hold up the rounds and the heartbeats of the sites that already train.
@@ -14,10 +15,12 @@ import asyncio
 import json
 import math
 import os
+import re
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +33,8 @@ from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile
 from anabranch.sites.transport.relay.tokens import Relay
 
 _OFFER = "offer"
-_DIGEST = "digest"
+FINISHED = "finished"
+_VISIT = re.compile(r"visit (\d{1,15}) ([01])")
 _MISMATCH = "mismatch "
 _MAX_WORDS = 64
 _PIECE_BYTES = 32 << 10
@@ -39,7 +43,7 @@ _MAX_WINDOW_BYTES = 32 << 20
 _TARGET_DELAY_SECONDS = 0.04
 _GAIN = 0.3
 _DIAL_SECONDS = 20.0
-_DIGEST_SECONDS = 3.0  # A longer attempt to reach a host that is away would notice its return late.
+_VISIT_SECONDS = 3.0  # A longer attempt to reach a host that is away would notice its return late.
 _SILENT_SECONDS = 60.0
 
 
@@ -49,6 +53,30 @@ class SharedFiles(NamedTuple):
     offer: Offer
     folder: Path
     stamps: Mapping[str, int]
+
+
+class Visit(NamedTuple):
+    """A call of a site's launcher at a monotonic `time`. The site has `saved` that step, or 0."""
+
+    time: float
+    saved: int
+    is_training: bool
+    knows_end: bool
+
+
+@dataclass
+class Reports:
+    """What the launchers of further sites and that of the host tell each other, by the names of those sites.
+
+    Attributes:
+        mismatches: The words on each program that differs from the host's.
+        visits: The last call of each.
+        is_finished: Whether the host's command has finished the job.
+    """
+
+    mismatches: dict[str, list[str]] = field(default_factory=dict)
+    visits: dict[str, Visit] = field(default_factory=dict)
+    is_finished: bool = False
 
 
 class FileChanged(Exception):
@@ -88,17 +116,17 @@ class _Window:
         self._limit = min(max(self._limit + growth * size, _PIECE_BYTES), _MAX_WINDOW_BYTES)
 
 
-async def serve_files(
-    connection: web.WebSocketResponse, shared: SharedFiles, on_mismatch: Callable[[list[str]], None]
-) -> None:
-    """Answer one request of a site for the `shared` offer or its files. `on_mismatch` gets the words of a report."""
+async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles, reports: Reports, name: str) -> None:
+    """Answer one request of the site `name` for the `shared` offer or its files, or add its news to `reports`."""
     request = await _receive_text(connection)
     if request == _OFFER:
         await connection.send_str(shared.offer.text)
-    elif request == _DIGEST:
-        await connection.send_str(await asyncio.to_thread(lambda: shared.offer.digest))
+    elif visit := _VISIT.fullmatch(request):
+        is_finished = reports.is_finished
+        await connection.send_str(FINISHED if is_finished else await asyncio.to_thread(lambda: shared.offer.digest))
+        reports.visits[name] = Visit(time.monotonic(), int(visit[1]), visit[2] == "1", is_finished)
     elif request.startswith(_MISMATCH):
-        on_mismatch(request.split()[1:][:_MAX_WORDS])
+        reports.mismatches[name] = request.split()[1:][:_MAX_WORDS]
         await connection.send_str("")
     else:
         window = _Window()
@@ -163,9 +191,9 @@ async def fetch_offer(relay: Relay) -> Offer:
     return Offer.parse(await _ask(relay, _OFFER, 5 * _SILENT_SECONDS))  # A long list is one message.
 
 
-async def fetch_digest(relay: Relay) -> str:
-    """Return the digest of the offer at `relay`, or raise a `DialError`."""
-    return await _ask(relay, _DIGEST, _DIGEST_SECONDS)
+async def visit_host(relay: Relay, saved: int, *, is_training: bool) -> str:
+    """Report the `saved` step to `relay`. Return the digest of its offer or `FINISHED`, or raise a `DialError`."""
+    return await _ask(relay, f"visit {saved} {is_training:d}", _VISIT_SECONDS)
 
 
 async def report_mismatch(relay: Relay, words: Sequence[str]) -> None:

@@ -56,7 +56,8 @@ async def _race(relays: list[Relay]) -> str:
     hosts = format_name_list([relay.host for relay in relays])
     causes = {each.cause: each for each in failures}
     remedy = (
-        "Check that `anabranch host` runs, and that its firewall opens that port. From another network, the host must "
+        "If its job has finished, it has ended. Otherwise check that `anabranch host` runs, and that its firewall "
+        "opens that port. From another network, the host must "
         f"forward the port and pass --address HOST:{port}, or share a VPN with you, or run: ssh -R {port}:127.0.0.1:"
         f"{port} THIS_MACHINE"
     )

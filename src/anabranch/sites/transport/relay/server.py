@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from aiohttp import WSMsgType, web
@@ -20,7 +19,7 @@ from aiohttp import WSMsgType, web
 from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import REVOKED, JobMonitor, Status
 from anabranch.sites.transport.relay import messages, pages
-from anabranch.sites.transport.relay.files import SharedFiles, serve_files
+from anabranch.sites.transport.relay.files import Reports, SharedFiles, serve_files
 from anabranch.sites.transport.relay.frames import FrameConnection
 from anabranch.sites.transport.relay.hub import Hub, Session
 from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
@@ -87,7 +86,7 @@ class RelayServer:
 
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
-        mismatches: The latest reports of programs that differ from the host's, by the names of their sites.
+        reports: What it passes between the launchers of the sites.
     """
 
     def __init__(
@@ -110,7 +109,7 @@ class RelayServer:
         self._load = 0.0
         self._measured_at = (time.monotonic(), 0.0)
         self._refusals = Counter[str]()
-        self.mismatches = dict[str, list[str]]()
+        self.reports = Reports()
         self._is_closing = False
         self._ended = Future[None]()
         self.status = self._make_status()
@@ -384,7 +383,7 @@ class RelayServer:
         connection = await self._upgrade(guest, messages.MAX_TEXT_BYTES)
         try:
             with suppress(ConnectionError, TimeoutError):
-                await serve_files(connection, shared, partial(self.mismatches.__setitem__, guest.invitation.name))
+                await serve_files(connection, shared, self.reports, guest.invitation.name)
         except Malformed as error:
             await self._reject(connection, error)
         finally:

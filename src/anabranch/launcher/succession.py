@@ -1,0 +1,74 @@
+"""`host --take-over`: a further site continues a job whose host is gone, from its own checkpoint."""
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from anabranch.errors import UsageError
+from anabranch.launcher.command import format_command
+from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
+from anabranch.launcher.lines import say
+from anabranch.sites import SharedFiles, read_token
+from anabranch.utils.formatting import format_name_list, shell_quote
+
+
+def advise_take_over(site: SiteFolder) -> None:
+    """Print the command with which `site` continues as the host, if it has anything to continue from."""
+    if site.has_state():
+        say(
+            f"{_describe_state(site)} If the host is gone for good, this continues the job here:", _format_command(site)
+        )
+
+
+def check_no_stranded_site() -> None:
+    """Raise a `UsageError` if a new job would begin where a further site has saved an unfinished one."""
+    for site in filter(SiteFolder.has_state, SiteFolder.list_joined()):
+        raise UsageError(
+            f"This folder has an unfinished job of another host. {_describe_state(site)} Pass --new to start another "
+            f"job, or continue that one as its host with:\n  {_format_command(site)}"
+        )
+
+
+def take_over(name: str) -> tuple[JobFolder, JobRecord]:
+    """Change to the working folder of the site `name`. Return the job of which it is now the host."""
+    sites = {site.path.name: SiteFolder(site.path.resolve()) for site in SiteFolder.list_joined() if site.read_run()}
+    if name not in sites:
+        known = f"Pass {format_name_list(list(sites))}." if sites else "Change to the folder in which `join` has run."
+        raise UsageError(f"This folder has no site {shell_quote(name)} with an unfinished job. {known}")
+    site = sites[name]
+    run = site.read_run()
+    token = read_token(token_file=str(site.token_file))
+    assert run is not None
+    assert token is not None
+    if not site.has_state():
+        raise UsageError(f"The site {shell_quote(name)} has saved nothing. Take the job over at a site that has.")
+    try:
+        os.chdir(site.path.parents[1] / run.folder)
+    except OSError:
+        raise UsageError(f"The job's files are no longer in {run.folder}. Restore that folder.") from None
+    os.environ.update(run.offer.variables if run.offer else {})
+    jobs = JobFolder.list_all()
+    for job in jobs:
+        if (record := job.read()).site_folder == str(site.path):
+            return job, record
+    job = JobFolder(jobs[-1].number + 1 if jobs else 1)
+    options = site.describe("").read_note("options") or {}
+    record = JobRecord(run.command, "begun", run_name=name, site_name=token.name, site_folder=str(site.path))
+    record = replace(record, **options, **site.read_seeds() or {})
+    if run.offer:
+        job.write_shared(SharedFiles(run.offer, Path.cwd(), {each.name: 0 for each in run.offer.files}))
+    has_files = bool(run.offer and run.offer.files)  # A site's own files are not for the others.
+    record = replace(record, sends_nothing=not has_files, variables=sorted(run.offer.variables if run.offer else ()))
+    say(f"This site is now the host, in {Path.cwd()}. The job has new keys, so the other sites need the new tokens.")
+    return job, record
+
+
+def _describe_state(site: SiteFolder) -> str:
+    saved = site.describe("").read_saved()
+    if saved is None:
+        return f"This site's run is in {site.describe('').list_checkpoints()[0]}."
+    return f"This site has saved step {saved.step:,} in {os.path.relpath(saved.path)}."
+
+
+def _format_command(site: SiteFolder) -> str:
+    return format_command(["anabranch", "host", "--take-over", site.path.name])
