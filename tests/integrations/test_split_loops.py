@@ -288,9 +288,6 @@ def test_sites_with_equally_much_data_learn_of_the_option_once(choice, rows, cou
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"loader": [torch.arange(4)]}, "already collated"),
-        ({"loader": DataLoader(ROWS, 1)}, "each has one example"),
-        ({"loader": DataLoader(ROWS, 3), "model": nn.BatchNorm1d(6)}, "a site needs 2"),
         ({"loader": DataLoader([], 4)}, "no batches"),
         ({"split_batches": "yes"}, "True or False"),
         ({"examples_per_step": 8}, "not by examples_per_step"),
@@ -299,6 +296,24 @@ def test_sites_with_equally_much_data_learn_of_the_option_once(choice, rows, cou
 def test_batches_that_cannot_be_divided_are_refused_before_training(options, message):
     with pytest.raises(UsageError, match=message):
         train(hook=lambda *_: pytest.fail("It trains."), join=dist.HashStore(), **options)
+
+
+@pytest.mark.parametrize(
+    ("examples", "message"), [(1, "each has one example"), (3, "a site needs 2")], ids=["plain", "batch norm"]
+)
+def test_small_batches_are_refused_before_any_update_unless_accelerate_accumulates_them(examples, message):
+    model = nn.Sequential(nn.BatchNorm1d(6), make_model()) if examples > 1 else make_model()
+    weights = flatten(model)
+    with pytest.raises(UsageError, match=message):
+        train(DataLoader(ROWS, examples), model=model, join=dist.HashStore())
+    assert torch.equal(flatten(model), weights)
+
+
+@ignore_notices
+def test_ready_batches_give_the_weights_of_one_site():
+    options = {"loader": list(torch.arange(16).view(4, 4)), "strategy": "auto", "epochs": 2}
+    alone = train(**options)
+    assert all(torch.allclose(site.weights, alone.weights, atol=1e-5) for site in train_together({}, {}, **options))
 
 
 @pytest.mark.parametrize("escape", ["from the start", "after a look", "no escape"])

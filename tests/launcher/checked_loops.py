@@ -95,6 +95,9 @@ for index, (x, y) in chain.from_iterable(passes):
         replica.average_gradients()
     if "clipping" in recipe:
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+    if recipe == "scaling":  # It clips in a way that the launcher does not see.
+        norm = nn.utils.get_total_norm([p.grad for p in model.parameters()])
+        nn.utils.clip_grads_with_norm_(model.parameters(), 0.1, norm)
     if recipe == "listed-rates":
         optimizer.param_groups[0]["lr"] = rates[index]
     scaler.step(optimizer)

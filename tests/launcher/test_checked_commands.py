@@ -41,7 +41,16 @@ def name_recipe(recipe):
     "recipe",
     [
         *("dropout", "batch-norm", "bfloat16", "scaler", "accumulation", "counted-steps", "class-weights", "sum"),
-        *("named-positives", "averaged-clipping", "gan", "prefetch", "statistics", "workers", "listed-rates"),
+        *(
+            "named-positives",
+            "clipping",
+            "averaged-clipping",
+            "gan",
+            "prefetch",
+            "statistics",
+            "workers",
+            "listed-rates",
+        ),
         *("transformers mean 1", "transformers mean 3", "transformers negatives 2", "lightning mean 2"),
         "transformers rewritten 2",
     ],
@@ -51,7 +60,7 @@ def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
     assert report.verdict == "same", report
     assert report.difference < (0.1 if recipe in ("bfloat16", "scaler") else 1e-5)
     assert report.has_dropout == (recipe == "dropout" or " " in recipe)
-    assert report.is_reshuffled == (" " not in recipe)  # The trainers keep their orders.
+    assert not report.is_reshuffled
     assert report.has_batch_norm == (recipe == "batch-norm")
     assert [each.machines for each in report.shares] == [1, 2, 4]
     assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
@@ -69,7 +78,7 @@ def test_loop_that_ends_within_a_round_of_timing_keeps_the_complete_ones(batches
     [
         ("negatives", "in-batch negatives"),
         ("dice", "compares the examples"),
-        ("clipping", "Call replica.average_gradients() before"),
+        ("scaling", "Call replica.average_gradients() before"),
         ("transformers negatives 1", "Accumulate at least one microbatch"),
         ("transformers functional 2", "ignores the weight"),
         ("lightning negatives 1", "in-batch negatives"),

@@ -143,8 +143,9 @@ def test_record_of_each_format_opens(tmp_path, monkeypatch):
     (folder.path / "job.json").write_text(json.dumps({"format": 1, "command": record.command, "state": "begun"}))
     assert not Measurements.parse(folder.read().measurements).is_checked
     content = {"format": 2, "command": record.command, "state": "begun", "measurements": record.measurements}
-    (folder.path / "job.json").write_text(json.dumps(content))
-    assert folder.read() == record
+    for later in ({}, {"format": 3, "seed": None, "hash_seed": None, "variables": []}):
+        (folder.path / "job.json").write_text(json.dumps(content | later))
+        assert folder.read() == record
 
 
 @pytest.mark.parametrize(

@@ -132,12 +132,12 @@ def _find_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobR
     if options.take_over:
         folder, record = take_over(options.take_over)
         command = command or record.command
+    elif not (options.new or any(job.read().state == "begun" for job in JobFolder.list_all()[-1:])):
+        check_no_stranded_site()
     check_command(command, "anabranch host")
     _report_misplaced_options(command)
     if options.take_over:
         return folder, replace(record, command=command)
-    if not (options.new or any(job.read().state == "begun" for job in JobFolder.list_all()[-1:])):
-        check_no_stranded_site()
     return choose_job(command, options.job, is_new=options.new, may_change=options.resume)
 
 

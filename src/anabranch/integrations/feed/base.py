@@ -10,7 +10,7 @@ from anabranch.errors import UsageError
 from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
-    from anabranch.integrations.feed.own_order import Shuffler
+    from anabranch.integrations.feed.shuffler import Shuffler
     from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 

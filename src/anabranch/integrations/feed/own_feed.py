@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.integrations.feed.base import Feed, OrderWishes
 from anabranch.integrations.feed.loaders import count_rows, find_length
-from anabranch.integrations.feed.own_order import FIXED_ORDER, BatchOrder, Readers, Shuffler
+from anabranch.integrations.feed.own_order import FIXED_ORDER, BatchOrder
+from anabranch.integrations.feed.shuffler import Readers, Shuffler
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:

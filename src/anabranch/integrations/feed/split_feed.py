@@ -20,7 +20,6 @@ from anabranch.integrations.feed.loop_losses import CLIPPING, LoopLosses, measur
 from anabranch.integrations.feed.loop_order import LoopMicrobatches, SplitOrder, UndividedOrder
 from anabranch.integrations.feed.loop_reading import LoopReader
 from anabranch.integrations.feed.notes import JobMeasurements, JobNotes
-from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.part_check import PartCheck, Trainee
 from anabranch.integrations.feed.part_loader import JobOrder, PartLoader
 from anabranch.integrations.feed.recipe import (
@@ -36,6 +35,7 @@ from anabranch.integrations.feed.recipe import (
     propose_recipe,
 )
 from anabranch.integrations.feed.rows import RowSource, open_source
+from anabranch.integrations.feed.shuffler import Shuffler
 from anabranch.integrations.feed.source import ExampleSource
 from anabranch.integrations.feed.weighing import Count, PartWeights
 from anabranch.optim.scaling import adopt_scalings

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from anabranch.integrations.feed.own_order import Shuffler
 from anabranch.integrations.feed.recipe import FirstSite
+from anabranch.integrations.feed.shuffler import Shuffler
 from anabranch.integrations.spread.plan import LoopPlan
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.integrations.spread.setup import ENDLESS

@@ -12,7 +12,7 @@ from warnings import catch_warnings
 
 from anabranch.integrations import compat
 from anabranch.integrations.feed.loaders import find_length
-from anabranch.integrations.feed.own_order import Shuffler
+from anabranch.integrations.feed.shuffler import Shuffler
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.split import LightningSplit

@@ -1,0 +1,129 @@
+"""A hosted job survives whatever ends its commands, and its record tells how far it has come."""
+
+import json
+import re
+import shutil
+from contextlib import closing
+
+import pytest
+from launched import HERE, UNCHECKED
+from lives import Life, live
+from site_threads import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture
+def life(tmp_path):
+    with closing(Life(tmp_path)) as life:
+        yield life
+
+
+@pytest.fixture
+def long_life(tmp_path):
+    with closing(Life(tmp_path, epochs=100)) as life:
+        life.order("slow")
+        yield life
+
+
+def flatten(text):
+    return " ".join(text.split())
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full_only) for seed in range(2, 6))])
+def test_random_life_loses_no_saved_step_and_ends_with_equal_weights(tmp_path, seed):
+    assert live(tmp_path, seed)
+
+
+@pytest.mark.parametrize("habits", [["shuffles"], pytest.param(["shuffles", "saves"], marks=pytest.mark.full_only)])
+def test_loop_without_out_resumes_its_copy_with_its_scheduler_and_then_deletes_it(life, habits):
+    output = flatten(life.host(*habits, FAIL_AT="13").finish())
+    assert "its last training has failed" in output
+    assert "resumes it from step 13" in output
+    assert list(life.folder.glob("a/.anabranch/job-1/host/saved/**/*.safetensors"))
+    output = flatten(life.host(*habits).finish())
+    assert "This site resumes from step 13" in output
+    assert "epochs that are finished will be empty" in output
+    assert life.read_steps() == list(range(1, 31))
+    assert life.read_result("a") == life.train_alone("shuffles")
+    assert not list(life.folder.glob("**/*.safetensors"))
+
+
+@pytest.mark.parametrize("habit", [pytest.param("restores_early", marks=pytest.mark.full_only), "restores_late"])
+def test_script_that_restores_its_own_state_wins(life, habit):
+    life.host(habit, FAIL_AT="13").finish()
+    assert "restored a state of its own" in flatten(life.host(habit).finish())
+    assert len(life.read_steps()) == 13 + 20
+    assert life.read_result("a") == life.train_alone()
+
+
+@pytest.mark.full_only
+def test_new_job_does_not_pass_off_the_checkpoint_of_another_as_its_result(life):
+    life.host("out").finish()
+    assert "finished training of another command" in flatten(life.host("out", "shifted").finish(1))
+    assert "earlier-job-1" in life.host("out", "shifted", options=["--new"]).finish()
+    assert life.read_result("a") == life.train_alone("shifted")
+    assert "which an earlier job has saved" in flatten(life.host("out", "shifted", "longer", EPOCHS="7").finish())
+    assert life.read_steps()[-6:] == list(range(30, 36))
+
+
+@pytest.mark.full_only
+def test_friend_waits_for_the_host_and_a_plain_host_there_names_its_checkpoint(long_life):
+    life = long_life
+    host = life.host()
+    token = host.read_token()
+    friend = life.start("b", "join", token, "--yes")
+    life.await_steps("ab")
+    assert "site2" in life.start("b", "status").finish()
+    host.kill()
+    friend.process.terminate()
+    friend.process.wait(60)
+    saved = life.read_saved()
+    output = flatten(life.start("b", "join", token, ANABRANCH_JOIN_SECONDS="2").finish(1))
+    assert f"This site has saved step {saved}" in output
+    assert "anabranch host --take-over site2-" in output
+    [files] = life.folder.glob("b/job-*")
+    for place in ("b", f"b/{files.name}"):
+        assert f"saved step {saved} in" in flatten(life.host(machine=place).finish(2))
+    count = len(life.read_steps())
+    host = life.host()
+    host.await_text("for site2")
+    life.start("b", "join", token)
+    life.await_steps("a")
+    assert min(life.read_steps()[count:]) >= saved
+    record = json.loads((life.folder / "a/.anabranch/job-1/job.json").read_text())
+    assert record["saved"]["site2"] >= saved
+    assert record["sites"] == ["host", "site2"]
+
+
+@pytest.mark.full_only
+def test_friend_who_still_prepares_learns_that_the_job_has_finished(long_life):
+    long_life.order("b.prepares")
+    host = long_life.host()
+    friend = long_life.start("b", "join", host.read_token(), "--yes")
+    friend.await_text("preparing")
+    long_life.order("slow", holds=False)
+    host.finish()
+    assert "has finished without this site" in friend.finish(1)
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize("name", ["trainer", "lightning"])
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco --every 2"])
+def test_trainer_without_checkpoints_continues_at_the_friend(life, name, strategy):
+    for place in ("a", "alone"):
+        shutil.copy(HERE / "real_trainers.py", life.folder / place)
+    command = ("python", "real_trainers.py", name)
+    variables = {"EPOCHS": "400", "WAIT_AT": "1"}
+    host = life.start("a", "host", *UNCHECKED, "--strategy", strategy, "--", *command, **variables)
+    friend = life.start("b", "join", host.read_token(), "--yes", **variables, ANABRANCH_JOIN_SECONDS="8")
+
+    wait_until(lambda: "site2" in json.loads((life.folder / "a/.anabranch/job-1/job.json").read_text())["sites"], 60)
+    wait_until(lambda: json.loads((life.folder / "a/.anabranch/job-1/job.json").read_text())["step"] > 150, 60)
+    host.kill()
+    words = re.search(r"\n  anabranch (host --take-over .*)", friend.finish(1))[1].split()
+    output = flatten(life.start("b", *words, "--listen", "127.0.0.1:0", EPOCHS="400").finish())
+    assert int(re.search(r"This site resumes from step ([\d,]+)", output)[1].replace(",", "")) > 150
+    [result] = [json.loads(path.read_text())[name] for path in life.folder.glob("b/**/result-*.json")]
+    assert result["steps"] == 400 * (5 if name == "trainer" else 6)
+    assert not list(life.folder.glob("b/.anabranch/*/saved"))
