@@ -27,6 +27,8 @@ from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import open_session
 from anabranch.strategies.registry import catalogue
+from anabranch.strategies.sync.outer import should_offload
+from anabranch.utils import gpus, platforms
 
 RANK = int(os.environ["RANK"])
 IS_PACKED = []
@@ -363,6 +365,22 @@ def site_costs():
         }
         for dtype in (torch.float32, torch.bfloat16)
     }
+
+
+def home_card():
+    """Return whether a mostly frozen model keeps its state on the host, and the spills that a small card shows."""
+    weights = [torch.ones(1000, device="cuda")]
+    torch.cuda.reset_peak_memory_stats()
+    size = torch.cuda.max_memory_allocated() + (1 << 20)
+    torch.cuda.mem_get_info = lambda _: (1 << 40, size)
+    unset = anabranch.strategies.Auto().offload
+    offloads = [should_offload(unset, weights, frozen) for frozen in (0, 40_000)]
+    spills = []
+    for is_wsl, length in ((True, 1), (False, 1 << 20), (True, 1), (True, 1)):
+        platforms.is_wsl = lambda is_wsl=is_wsl: is_wsl
+        torch.ones(length, device="cuda")
+        spills.append(gpus.take_spill(weights))
+    return {"offloads": offloads, "spills": spills}
 
 
 def joining_site():

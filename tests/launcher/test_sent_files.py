@@ -8,8 +8,11 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.launcher import sending
+from anabranch.launcher.credentials import list_secret_arguments
+from anabranch.launcher.paths import list_outside
 from anabranch.launcher.sending import check_sent, choose_files, format_files
 from anabranch.sites import Offer, Token
+from anabranch.utils.check_report import Accesses
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses links")
 
@@ -122,3 +125,74 @@ def test_train_offers_only_its_data_unless_it_needs_code():
     offer = choose("anabranch train data/a.txt --model helper:make").offer
     assert offer.data_arguments is None
     assert [each.name for each in offer.files] == ["data/a.txt", "helper.py"]
+
+
+@pytest.mark.parametrize(
+    ("word", "short", "names"),
+    [
+        ("{root}/tables/split=train", "tables/split=train", ["tables/split=train/0.csv"]),
+        ("--texts={root}/job.yaml,{root}/data/a.txt", "--texts=job.yaml,data/a.txt", ["data/a.txt", "job.yaml"]),
+        ("data.files=[{root}/job.yaml,helper.py]", "data.files=[job.yaml,helper.py]", ["helper.py", "job.yaml"]),
+        ("--set=data.path=~/job/nets", "--set=data.path=nets", ["nets/mine.py"]),
+        ("{root}/../link/nets/", "nets/", ["nets/mine.py"]),
+        ("data/**/*.txt", "data/**/*.txt", ["data/a.txt", "data/deep/b.txt"]),
+        ("data/{{a..c}}.txt", "data/{a..c}.txt", ["data/a.txt"]),
+        ("*", "*", []),
+        ("https://example.org/data", "https://example.org/data", []),
+    ],
+)
+def test_paths_work_as_people_write_them(folder, monkeypatch, word, short, names):
+    monkeypatch.setenv("HOME", str(folder.parent))
+    (folder.parent / "link").symlink_to(folder)
+    write("tables/split=train/0.csv")
+    offer = choose(f"tool run {word.format(root=folder)}").offer
+    assert offer.command[2] == short
+    assert [each.name for each in offer.files] == names
+
+
+def test_output_options_send_nothing_but_their_folders_are_made():
+    offer = choose("python train.py --output_dir . --run_name data --save_dir out --out nets/final.pt").offer
+    assert [each.name for each in offer.files] == ["train.py"]
+    assert offer.folders == ("data", "nets", "out")
+
+
+def test_data_keep_a_class_named_runs_and_every_kind_of_space():
+    examples = ["data/runs/1.csv", "data/9.41\N{NARROW NO-BREAK SPACE}AM.png", "data/a\N{IDEOGRAPHIC SPACE}b"]
+    write(*examples, "data/deep/runs/first/events.out.tfevents.1")
+    assert list_names("tool data") == sorted([*examples, "data/a.txt", "data/deep/b.txt"])
+
+
+def test_credential_is_named_and_travels_only_by_its_own_name(capsys):
+    write("data/kaggle.json", "data/tokenizer.json", "data/tokens.txt")
+    write("data/setup.yaml", text="wandb_api_key: " + "a1" * 20)
+    write("helper.py", text="access_token = read_from_the_environment\npassword = getpass.getpass()\n")
+    plain = ["data/a.txt", "data/deep/b.txt", "data/tokenizer.json", "data/tokens.txt", "helper.py"]
+    assert list_names("tool helper.py data/kaggle.json", ["data"]) == plain
+    assert "data/kaggle.json, data/setup.yaml" in " ".join(capsys.readouterr().err.split())
+    first = choose("tool helper.py", ["data", "data/kaggle.json"])
+    assert list_names("tool helper.py", (), first) == sorted([*plain, "data/kaggle.json"])
+
+
+def test_argument_that_looks_like_a_credential_is_named_without_its_value():
+    words = ["tool", "--hub_token", "abcdefgh", "--pad_token", "<|pad|>", "hf_" + "x" * 34, "--url=db://me:word@host"]
+    assert list_secret_arguments(words) == ["--hub_token", "argument 5", "--url"]
+
+
+def test_observed_read_overrides_a_guess_and_an_observed_write_keeps_a_file_back():
+    write("out/vocabulary.txt", "log.csv")
+    seen = Accesses(imported=["helper.py"], read=["out/vocabulary.txt"], written=["log.csv"])
+    shared = choose_files(
+        ["tool", "--out", "out", "--metrics", "log.csv"], (), None, (), sends_nothing=False, seen=seen
+    )
+    assert [each.name for each in shared.offer.files] == ["helper.py", "out/vocabulary.txt"]
+
+
+def test_withdrawn_path_stays_back_until_it_is_sent_again():
+    first = choose_files(["tool", "data"], (), None, (), sends_nothing=False, withdrawn=["data/deep"])
+    assert list_names("tool data --changed", (), first) == ["data/a.txt"]
+    assert list_names("tool data", ["data"], first) == ["data/a.txt", "data/deep/b.txt"]
+
+
+def test_join_finds_the_paths_that_lead_out_of_the_folder():
+    words = ["/bin/tool", "--data=../data", "a,/etc/x", "~/x", "C:\\x", "a/../b", "https://x/../y", "1/2"]
+    assert list_outside(words) == ["../data", "/etc/x", "~/x", "C:\\x"]

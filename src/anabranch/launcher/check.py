@@ -12,7 +12,7 @@ from typing import Any
 from anabranch import __version__
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
-from anabranch.utils.check_report import TOO_FEW_STEPS, CheckReport, Progress
+from anabranch.utils.check_report import TOO_FEW_STEPS, Accesses, CheckReport, Progress
 from anabranch.utils.fingerprint import Fingerprint
 from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.measurements import Measurements
@@ -31,17 +31,24 @@ class CheckFailed(Exception):
     """The news that a checked command has ended first, and has been reported. `code` is the launcher's exit code.
 
     The failure `may_be_own` if the check itself could have caused it, so that a job would perhaps run. The command
-    `has_trained` if it has reached its first batch.
+    `has_trained` if it has reached its first batch, and may have failed for one of the `missing` files.
     """
 
     def __init__(
-        self, code: int, *, is_stopped: bool = False, may_be_own: bool = False, has_trained: bool = False
+        self,
+        code: int,
+        *,
+        is_stopped: bool = False,
+        may_be_own: bool = False,
+        has_trained: bool = False,
+        missing: Sequence[str] = (),
     ) -> None:
         super().__init__(code)
         self.code = code
         self.is_stopped = is_stopped
         self.may_be_own = may_be_own
         self.has_trained = has_trained
+        self.missing = missing
 
 
 def run_check(
@@ -107,10 +114,11 @@ def run_check(
                 settings={**(settings or {}), **changes},
             )
         is_refused = hosted.has_receipt("refused")
+        accesses = Accesses.collect(hosted) if hosted.watched else None
         if report and not (is_refused or (code and progress.part)):
-            return _add_variables(report, hosted.list_read_variables())
+            return _add_variables(replace(report, accesses=accesses), hosted.list_read_variables())
         if code == 0 and hosted.has_receipt("joined") and not is_refused:
-            return TOO_FEW_STEPS
+            return replace(TOO_FEW_STEPS, accesses=accesses)
         last_line = "".join(read_last_lines(log, 1))
         if last_line:
             when = progress.doing and f" while the check was {progress.doing}"
@@ -127,6 +135,7 @@ def run_check(
             command.find_exit_code(code or 0),
             may_be_own=is_altered or _NO_INPUT in last_line,
             has_trained=bool(progress.doing),
+            missing=hosted.list_missing(),
         )
 
 

@@ -13,6 +13,7 @@ from typing import IO
 from anabranch.errors import CommunicationError, StorageError, UsageError
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import ByteProgress, say
+from anabranch.launcher.missing import report_lack
 from anabranch.sites import DialError, FileChanged, OfferedFile, Relay, fetch_files, hash_file
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.formatting import format_bytes, format_count, format_name_list
@@ -21,13 +22,15 @@ from anabranch.utils.platforms import delete_file, delete_tree, rename
 _SPARE_BYTES = 100 << 20
 _MAX_FAILURES = 6  # in a row, without any progress
 _MAX_DAMAGED = 3
+_MAX_CHANGES = 3
+_REWRITE_SECONDS = 0.5
 _EXECUTABLE = 0o755
 
 
-def download(relay: Relay, site: SiteFolder, files: Sequence[OfferedFile]) -> None:
-    """Make the folder of `site` have the `files` from `relay`, and none that an earlier offer has left there."""
+def download(relay: Relay, site: SiteFolder, files: Sequence[OfferedFile], folders: Sequence[str] = ()) -> None:
+    """Give `site` the `files` from `relay` and the `folders`, and delete the files of any earlier offer."""
     try:
-        _Download(relay, site).run(files)
+        _Download(relay, site).run(files, folders)
     except OSError as error:
         raise storage_error(site.files, error) from None
 
@@ -45,8 +48,10 @@ class _Download:
         self._received = 0
         self._damaged = 0
 
-    def run(self, files: Sequence[OfferedFile]) -> None:
+    def run(self, files: Sequence[OfferedFile], folders: Sequence[str]) -> None:
         self._remove_others(files)
+        for name in folders:
+            self._locate(name).mkdir(parents=True, exist_ok=True)
         for each in self._find_missing(files):
             self._copies.setdefault(each.digest, []).append(each)
         self._partials.mkdir(exist_ok=True)
@@ -114,6 +119,7 @@ class _Download:
 
     def _fetch_all(self) -> None:
         failures = 0
+        changes = 0
         while self._copies:
             wanted = self._list_wanted()
             self._queue = [each for each, _ in reversed(wanted)]
@@ -121,10 +127,15 @@ class _Download:
             try:
                 asyncio.run(fetch_files(self._relay, wanted, self._write))
             except FileChanged as error:
+                changes += 1
+                if changes < _MAX_CHANGES:  # The host may be writing the same content again.
+                    time.sleep(_REWRITE_SECONDS)
+                    continue
                 names = [each.name for each in self._copies.get(str(error), ())]
+                report_lack(self._relay, "!changed", names)
                 raise UsageError(
-                    f"{format_name_list(names) or 'A file'} has changed at the host since its job began. Once the "
-                    "host has run its command again, run this one again."
+                    f"{format_name_list(names) or 'A file'} has changed at the host since its job began, and the host "
+                    "has been told. Once it has sent or withdrawn that file, run this command again."
                 ) from None
             except DialError as error:
                 failures = 1 if self._received > received else failures + 1

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 import sys
 from contextlib import suppress
@@ -13,10 +14,11 @@ from anabranch.launcher.download import download
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.libraries import compare_versions
 from anabranch.launcher.lines import say
+from anabranch.launcher.paths import list_outside
 from anabranch.launcher.sending import format_files
 from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, parse_relay_address
 from anabranch.utils.files import write_bytes
-from anabranch.utils.formatting import escape_unprintable, format_bytes, shell_quote
+from anabranch.utils.formatting import escape_unprintable, format_bytes, format_name_list, shell_quote
 from anabranch.utils.platforms import IS_WINDOWS
 
 _PATH_OPTIONS = ("data", "test-data")
@@ -27,6 +29,8 @@ DATA_OPTIONS = (
 )
 """The options of `anabranch train` that a host may give a site unasked. They only say how its own files are read."""
 
+_LONG_CHARACTERS = 1200  # The start of a longer command may have left the screen.
+_SHOWN_CHARACTERS = 200
 _NAMED_DATA = ("digits", "mnist", "coursera-digits")
 _SHELL_SCRIPTS = (".bat", ".cmd")  # Windows would pass their arguments through its shell.
 
@@ -78,7 +82,7 @@ def fetch_command(relay: Relay, site: SiteFolder, offer: Offer, *, is_agreed: bo
     is_sent = "/" in offer.command[0]
     program = [] if is_sent else _find_program(offer.command[0])  # A missing one needs no question.
     _ask(site, offer, is_agreed=is_agreed)
-    download(relay, site, offer.files)
+    download(relay, site, offer.files, offer.folders)
     program = program or _find_program(str((folder / offer.command[0]).absolute()))
     return [*program, *offer.command[1:]], folder
 
@@ -90,20 +94,25 @@ def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
         earlier = record.read_bytes()
     if earlier == offer.digest.encode():
         return
-    say(
-        f"The host's {'command, files or variables have changed. Its ' if earlier else ''}command is:",
-        format_command(offer.command),
-    )
+    if earlier:
+        say("The host's command, files or variables have changed.")
     if offer.files:
-        say(
-            f"It runs in {site.files}, with {format_bytes(sum(each.size for each in offer.files))} of the host's files:"
-        )
-        print(*format_files(offer.files), sep="\n", file=sys.stderr)
+        say(f"The job runs in {site.files}, with {format_bytes(sum(x.size for x in offer.files))} of the host's files:")
+        print(*format_files(offer.files, offer.folders), sep="\n", file=sys.stderr)
     if offer.variables:
-        say("It gets these environment variables:")
+        say("The job gets these environment variables:")
         lines = (escape_unprintable(f"{name}={shell_quote(value)}") for name, value in offer.variables.items())
         print(*(f"  {line}" for line in lines), sep="\n", file=sys.stderr)
-    say("It can do whatever you can here, such as read or delete your files. Run it only if you trust the host.")
+    if outside := list_outside(offer.command):
+        say(
+            "The command names paths outside the job's folder, which it takes from this machine: "
+            f"{format_name_list([shell_quote(path[:_SHOWN_CHARACTERS]) for path in outside], 10)}"
+        )
+    say("A command can do whatever you can here, such as read or delete your files. Run it only if you trust the host.")
+    command = re.sub(" {9,}", lambda spaces: f"<{len(spaces[0]):,} spaces>", format_command(offer.command))
+    say("The host's command is:", command)
+    if len(command) > _LONG_CHARACTERS:
+        say(f"That command has {len(command):,} characters. Read all of it. It begins:", command[:_SHOWN_CHARACTERS])
     if not is_agreed:
         if not (sys.stdin and sys.stdin.isatty()):
             raise UsageError("There is no terminal in which to ask. To run that command, pass --yes.")

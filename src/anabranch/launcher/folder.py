@@ -3,6 +3,7 @@
 .anabranch/job-N/job.json           the command of `host`, its options and how far it has come
 .anabranch/job-N/keys/              the coordinator's keys
 .anabranch/job-N/offer.json         the command and the files that further sites get
+.anabranch/job-N/kept/              the first content of offered files that the job rewrites
 .anabranch/job-N/coordinator.log
 .anabranch/job-N/invited/NAME.token the tokens that `host` prints
 .anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
@@ -33,7 +34,7 @@ from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 ROOT = Path(".anabranch")
 
 _JOB_FORMAT = 4  # Format 1 had no measurements, 2 no seeds and no variables, and 3 no progress.
-_OFFER_FORMAT = 2  # Format 1 had no seeds, no variables and no fingerprint.
+_OFFER_FORMAT = 3  # Format 1 had no seeds, no variables and no fingerprint, and 2 no withdrawn paths.
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -226,17 +227,22 @@ class JobFolder:
         """The keys of its coordinator."""
         return KeyFolder(self.path / "keys")
 
+    @property
+    def kept(self) -> Path:
+        """The folder with copies of offered files, by their hashes."""
+        return (self.path / "kept").resolve()
+
     def read_shared(self) -> SharedFiles | None:
         """Return what its coordinator offers to further sites, if anything."""
         with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
-            return _parse_shared((self.path / "offer.json").read_bytes(), Path.cwd().resolve())
+            return _parse_shared((self.path / "offer.json").read_bytes(), Path.cwd().resolve(), self.kept)
         return None
 
     def write_shared(self, shared: SharedFiles) -> None:
         """Replace what its coordinator offers."""
         _make_private_folder(self.path)
         content = {"format": _OFFER_FORMAT, "offer": shared.offer.text, "stamps": shared.stamps}
-        write_json(self.path / "offer.json", content)
+        write_json(self.path / "offer.json", content | {"withdrawn": shared.withdrawn})
 
     def get_site(self, name: str = HOST) -> SiteFolder:
         """Return the folder of its site `name` on this machine."""
@@ -264,11 +270,11 @@ class JobFolder:
 
 
 @lru_cache(maxsize=1)  # Each site keeps asking whether the offer has changed.
-def _parse_shared(text: bytes, folder: Path) -> SharedFiles | None:
+def _parse_shared(text: bytes, folder: Path, kept: Path) -> SharedFiles | None:
     content = json.loads(text)
     if content["format"] not in range(1, _OFFER_FORMAT + 1):
         return None
-    return SharedFiles(Offer.parse(content["offer"]), folder, content["stamps"])
+    return SharedFiles(Offer.parse(content["offer"]), folder, content["stamps"], content.get("withdrawn", ()), kept)
 
 
 def save_token(token: Token, path: Path) -> None:

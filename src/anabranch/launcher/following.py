@@ -71,6 +71,7 @@ class HostWatch:
     """A thread that tells the host at `relay` what `site` has saved, and notes the answers, until it is closed.
 
     Attributes:
+        relay: The coordinator.
         offer: What the site runs, if that is the host's.
         command: The site's command, once that runs.
         is_finished: Whether the host has finished the job.
@@ -84,7 +85,7 @@ class HostWatch:
         self.is_finished = False
         self.is_away = False
         self.has_stopped_site = False
-        self._relay = relay
+        self.relay = relay
         self._site = site
         self._is_outdated = False
         self._closed = threading.Event()
@@ -105,14 +106,14 @@ class HostWatch:
         """Call the host once."""
         is_training = bool(self.command and self.command.hosted.has_receipt("unfinished"))
         try:
-            answer = asyncio.run(visit_host(self._relay, self._site.read_saved_step() or 0, is_training=is_training))
+            answer = asyncio.run(visit_host(self.relay, self._site.read_saved_step() or 0, is_training=is_training))
         except DialError:  # The site itself reports a coordinator that is away.
             self.is_away = True
             return
         self.is_away = False
         self.is_finished |= answer == FINISHED
         if self.offer and self.offer.seed is not None:
-            self._is_outdated |= answer not in ("", FINISHED, self.offer.digest)
+            self._is_outdated |= answer not in ("", FINISHED, self.offer.edition or self.offer.digest)
 
     def _follow(self) -> None:
         self.visit()

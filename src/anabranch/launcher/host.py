@@ -26,11 +26,12 @@ from anabranch.launcher.coordinator import (
     is_loopback,
 )
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, save_token
-from anabranch.launcher.jobs import choose_job, repeats_command
+from anabranch.launcher.jobs import choose_job, find_meant_job, repeats_command
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.matching import describe_mismatch
-from anabranch.launcher.offering import check_variables, offer_job
+from anabranch.launcher.missing import describe_lack
+from anabranch.launcher.offering import change_offer, check_length, check_variables, offer_job
 from anabranch.launcher.resuming import add_progress, await_further_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.succession import check_no_stranded_site, take_over
@@ -72,7 +73,10 @@ class HostOptions(SiteOptions):
     listen: str | None = plain_option("[HOST:]PORT")
     """Where to listen, if a router or a tunnel forwards --address to another port. The job remembers it."""
     send: tuple[str, ...] | None = plain_option("PATH")
-    """A file or folder to send to the other sites, beside those that the command names. It may be repeated."""
+    """A file or folder to send to the other sites, beside those that the command names or imports. It may be repeated.
+    Without COMMAND, it adds to what this folder's job offers, also while that runs."""
+    withdraw: tuple[str, ...] | None = plain_option("PATH")
+    """A file or folder not to send. It may be repeated, and also works without COMMAND."""
     send_nothing: bool = False
     """Send the other sites only the command, as for private data. The job remembers it."""
     env: tuple[str, ...] | None = plain_option("NAME")
@@ -96,6 +100,13 @@ class HostOptions(SiteOptions):
 def host_job(options: HostOptions, command: Sequence[str]) -> int:
     """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
     _check_options(options)
+    if (
+        not (command or options.take_over)
+        and (options.send or options.withdraw)
+        and (job := find_meant_job(options.job))
+    ):
+        change_offer(job, options.send or (), options.withdraw or ())
+        return 0
     if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
         check_strategy(str(options.strategy))
     folder, record = _find_job(options, list(command))
@@ -106,19 +117,23 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
             lock.enter_context(SiteFolder(Path(record.site_folder)).locked())
         record = _add_seeds(_add_options(record, options))
         token = _reach_coordinator(record.token_file) if record.token_file else None
+        is_offered = not (record.token_file or options.try_sites)
+        if is_offered and not record.sends_nothing:
+            check_length(record.command)
         is_due = record.state == "new" and record.split_batches and options.check is not False
         code, report = _check_new_job(options, record) if is_due else (0, None)
         if code:
             return code
         if report:
             record = replace(record, measurements=report.measurements)
-        if not (record.token_file or options.try_sites):
+        if is_offered:
             try:
                 offer_job(
                     folder,
                     record,
                     report,
                     options.send or (),
+                    options.withdraw or (),
                     may_change=options.resume,
                     may_check=options.check is not False,
                     allows_other_steps=options.allow_other_steps,
@@ -146,9 +161,11 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckR
     if record.listen and not record.token_file:  # The check can take minutes, and a taken port shows at once.
         check_port(record.listen)
     say("Checking that several machines would give this job's result. --no-check skips that.")
+    is_watched = not (record.token_file or options.try_sites or record.sends_nothing)
+    settings = record.settings | {"watched": str(Path.cwd().resolve()) if is_watched else ""}
     try:
         report = run_check(
-            record.command, times_steps=False, allows_other_steps=options.allow_other_steps, settings=record.settings
+            record.command, times_steps=False, allows_other_steps=options.allow_other_steps, settings=settings
         )
     except CheckFailed as failure:
         if failure.may_be_own:
@@ -191,8 +208,8 @@ def _check_options(options: HostOptions) -> None:
     conflicts = {
         "new": ("resume", "job", "take_over"),
         "take_over": ("job", "token_file", "try_sites"),
-        "token_file": ("address", "listen", "invite", "try_sites", "send", "env"),
-        "try_sites": ("invite", "send", "env"),
+        "token_file": ("address", "listen", "invite", "try_sites", "send", "withdraw", "env"),
+        "try_sites": ("invite", "send", "withdraw", "env"),
         "send_nothing": ("send",),
     }
     for name, others in conflicts.items():
@@ -201,6 +218,7 @@ def _check_options(options: HostOptions) -> None:
                 flags = [f"--{each.replace('_', '-')}" for each in (name, other)]
                 raise UsageError(f"{flags[0]} cannot be combined with {flags[1]}. Remove one of them.")
     check_sent(options.send or ())
+    check_sent(options.withdraw or (), "--withdraw")
     check_variables(options.env or ())
     if options.try_sites and (options.start_sites or 0) > options.try_sites:
         raise UsageError(f"--start-sites waits for more than the {options.try_sites} sites of --try-sites. Lower it.")
@@ -421,7 +439,7 @@ class _Host:
         if self._coordinator and status is None:
             self._coordinator.take_over(self._record)
         for name, words in self._coordinator.take_mismatches() if self._coordinator else ():
-            say(describe_mismatch(name, words))
+            say(describe_lack(name, words) or describe_mismatch(name, words))
         if self._command:
             self._note_progress(self._command, status)
         return status, lines

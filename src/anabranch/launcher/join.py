@@ -16,6 +16,7 @@ from anabranch.launcher.folder import SiteFolder, SiteRun, save_token
 from anabranch.launcher.following import HostWatch, await_host, store_seeds
 from anabranch.launcher.lines import say
 from anabranch.launcher.matching import match_program
+from anabranch.launcher.missing import report_lack
 from anabranch.launcher.succession import advise_take_over
 from anabranch.sites import (
     DialError,
@@ -139,6 +140,7 @@ def _run_offer(relay: Relay, site: SiteFolder, offer: Offer, options: JoinOption
             match_program(relay, site, offer, command, folder, allows_other_steps=options.allow_other_steps)
         except CheckFailed as failure:
             if not failure.is_stopped:
+                report_lack(relay, "!failed", failure.missing)
                 _advise_files(site, folder)
             return failure.code
         code = _run_site(site, relay.token, options, command, folder, watch)
@@ -185,6 +187,7 @@ def _run_site(
             lacks_seeds = running.hosted.has_receipt("lacks seeds")
             code = running.find_exit_code(1 if code is None else code)
             has_joined = running.has_joined
+            missing = running.hosted.list_missing()
             is_finished = code == 0 and not signals.received and running.has_finished_training()
     if lacks_seeds and not signals.received:
         say("The job has a seed, which this site has only now learned. The command starts again with that.")
@@ -202,13 +205,16 @@ def _run_site(
     if watch and watch.is_away and site.has_state():
         advise_take_over(site)
     elif fetched and code and not signals.received:
+        if watch and (missing or not has_joined):
+            report_lack(watch.relay, "!failed", missing)
         _advise_files(site, fetched)
     return code
 
 
 def _advise_files(site: SiteFolder, fetched: Path) -> None:
     say(
-        "If the command has failed for a missing file or module, the host can add that with --send PATH."
+        "If the command has failed for a missing file or module, the host can add that with --send PATH while "
+        "the job runs. Then join again."
         if fetched == site.files
         else "The host sends no files, so the command needs your own copies of its script and data in this folder."
     )

@@ -1,17 +1,22 @@
 """The offer of `host` to further sites. A job has one version of it, which changes only if the host says so."""
 
 import os
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launcher.check import run_check
+from anabranch.launcher.credentials import list_secret_arguments
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.lines import say
+from anabranch.launcher.paths import shorten, shorten_command
 from anabranch.launcher.sending import choose_files, format_files
-from anabranch.sites import Offer, is_variable_name
+from anabranch.sites import MAX_COMMAND_CHARACTERS, Offer, OfferedFile, is_variable_name
 from anabranch.utils.check_report import CheckReport
+from anabranch.utils.files import storage_error
 from anabranch.utils.formatting import escape_unprintable, format_name_list, shell_quote
 
 _MAX_CHARACTERS = 8000
@@ -37,6 +42,7 @@ def offer_job(
     record: JobRecord,
     report: CheckReport | None,
     sent: Sequence[str],
+    withdrawn: Sequence[str],
     *,
     may_change: bool,
     may_check: bool,
@@ -49,6 +55,7 @@ def offer_job(
         record: Its record.
         report: That of its check, if it has just had one.
         sent: The paths of --send.
+        withdrawn: Those of --withdraw.
         may_change: Whether a job that has begun may continue with other files or variables.
         may_check: Whether a changed program may run briefly, for its new fingerprint. Otherwise it has none.
         allows_other_steps: That of such a check.
@@ -56,10 +63,17 @@ def offer_job(
     Raises:
         CheckFailed: A changed program has failed in that check.
     """
+    if record.sends_nothing and _is_too_long(record.command):
+        say("The command is too long to be sent, so each further site must name its own after its token.")
+        return
     earlier = folder.read_shared() if record.state == "begun" else None
     old = earlier.offer if earlier else Offer(())
     outputs = report.outputs if report else ()
-    shared = choose_files(record.command, sent, earlier, outputs, sends_nothing=record.sends_nothing)
+    seen = report.accesses if report else None
+    shared = choose_files(
+        record.command, sent, earlier, outputs, sends_nothing=record.sends_nothing, seen=seen, withdrawn=withdrawn
+    )
+    old = replace(old, files=[x for x in old.files if not any(map(Path(x.name).is_relative_to, shared.withdrawn))])
     variables = {name: os.environ[name] for name in record.variables if name in os.environ}
     offer = replace(shared.offer, seed=record.seed, hash_seed=record.hash_seed, variables=variables)
     changes = [*_iter_changes(old, offer, has_files=not record.sends_nothing)] if record.seed is not None else []
@@ -78,8 +92,63 @@ def offer_job(
         report = run_check(record.command, times_steps=False, allows_other_steps=allows_other_steps, settings=settings)
         fingerprint = report.fingerprint
     offer = replace(offer, fingerprint=None if record.sends_nothing else fingerprint)
+    is_same = earlier and not changes and list(old.command) == list(offer.command) and old.variables == variables
+    offer = replace(offer, edition=(old.edition or old.digest) if is_same else offer.digest)
     folder.write_shared(shared._replace(offer=offer))
+    _keep_first_content(folder, [each for each in offer.files if seen and each.name in seen.written])
     _describe(offer)
+    if names := list_secret_arguments(offer.command):
+        say(
+            f"The command has what looks like a credential in {escape_unprintable(format_name_list(names))}, and every "
+            "site gets the command. To keep it here, stop the job, and put it in an environment variable."
+        )
+
+
+def check_length(command: Sequence[str]) -> None:
+    """Raise a `UsageError` if no further site would accept `command`."""
+    if _is_too_long(command):
+        raise UsageError(
+            f"The command is too long for the other sites, which accept {MAX_COMMAND_CHARACTERS:,} characters. Name a "
+            "folder or a quoted pattern in place of many files, or put the command in a script."
+        )
+
+
+def change_offer(folder: JobFolder, sent: Sequence[str], withdrawn: Sequence[str]) -> None:
+    """Add the `sent` paths to the offer of the job in `folder`, and remove the `withdrawn`. No site stops for that."""
+    earlier = folder.read_shared()
+    record = folder.read()
+    if earlier is None or record.state == "finished":
+        raise UsageError("This folder's job offers nothing now. Pass the option with a command, after two dashes.")
+    if record.sends_nothing:
+        raise UsageError("This job has --send-nothing. To send files, stop it, and pass --send with its command.")
+    old = earlier.offer
+    shared = choose_files(old.command, sent, earlier, (), sends_nothing=False, withdrawn=withdrawn)
+    named = [shorten(path, Path.cwd().resolve()) for path in sent]
+    # Any other file keeps the job's version, so that a resume still notices its change.
+    kept = {each.name: each for each in old.files if not any(map(Path(each.name).is_relative_to, named))}
+    files = [kept.get(each.name, each) for each in shared.offer.files]
+    stamps = {each.name: (earlier if each.name in kept else shared).stamps[each.name] for each in files}
+    if withdrawn and {each.name for each in old.files} <= stamps.keys() and old.folders == shared.offer.folders:
+        raise UsageError(f"The job offers nothing at {format_name_list([*map(shell_quote, withdrawn)])}. Check that.")
+    offer = replace(old, files=files, folders=shared.offer.folders, data_arguments=shared.offer.data_arguments)
+    offer = replace(offer, edition=old.edition or old.digest)
+    folder.write_shared(shared._replace(offer=offer, stamps=stamps))
+    _describe(offer)
+    say("This holds for each site that joins from now on. Those that already train keep what they have.")
+
+
+def _is_too_long(command: Sequence[str]) -> bool:
+    return len(" ".join(shorten_command(command, Path.cwd().resolve()))) > MAX_COMMAND_CHARACTERS
+
+
+def _keep_first_content(folder: JobFolder, files: Sequence[OfferedFile]) -> None:
+    """Copy the `files` that the job reads and later rewrites, so that a late site can still fetch them."""
+    for each in files:
+        try:
+            folder.kept.mkdir(exist_ok=True)
+            shutil.copyfile(each.name, folder.kept / each.digest)
+        except OSError as error:
+            raise storage_error(folder.kept, error) from None
 
 
 def _iter_changes(old: Offer, new: Offer, *, has_files: bool) -> Iterator[str]:
@@ -95,6 +164,5 @@ def _describe(offer: Offer) -> None:
     if not offer.files:
         say("Further sites get the command, but no files.")
         return
-    more = "" if offer.data_arguments else " --send PATH adds any that a script or a configuration needs."
-    say(f"Further sites get the command and these files.{more}")
-    print(*format_files(offer.files), sep="\n", file=sys.stderr)
+    say("Further sites get the command and these files. --send PATH adds one, and --withdraw PATH takes one back.")
+    print(*format_files(offer.files, offer.folders), sep="\n", file=sys.stderr)

@@ -2,31 +2,25 @@
 
 import json
 import os
-import re
 import stat
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
-from itertools import pairwise
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from anabranch.errors import UsageError
+from anabranch.launcher.finder import Finder
 from anabranch.launcher.libraries import list_versions
 from anabranch.launcher.lines import ByteProgress, say
-from anabranch.sites import MAX_FILES, Offer, OfferedFile, SharedFiles, find_name_problem, hash_file
-from anabranch.utils.formatting import escape_unprintable, format_bytes, format_count, format_name_list, shell_quote
-from anabranch.utils.platforms import IS_WINDOWS
+from anabranch.launcher.paths import list_named, list_output_values, read_configured, shorten, shorten_command
+from anabranch.sites import MAX_FILES, Offer, OfferedFile, SharedFiles, hash_file
+from anabranch.utils.check_report import Accesses
+from anabranch.utils.formatting import escape_unprintable, format_bytes, format_count, shell_quote
 
-_OUTPUT_OPTION = re.compile(
-    r"-*([\w-]+\.)*(o|out|output|outputs|backup|((out|output|save|log|logging|work|default.root).?(dir|path|folder|file)))"
-)
-_CHECKPOINT = re.compile(r"checkpoint-\d+|checkpoints|lightning_logs|runs|wandb|mlruns|__pycache__")
-_KEY_NAME = re.compile(r".*\.(token|pem|key|p12|pfx)|id_(rsa|dsa|ecdsa|ed25519)", re.IGNORECASE)
-_KEY_CONTENT = re.compile(rb"PRIVATE KEY-----|anabranch\d+\.[\w.-]{80}")
-_INSPECTED_BYTES = 4096
 _LISTED_FILES = 12
+_LIKE_FILES = 4  # If a check has read this many of one kind in a folder, the job probably reads them all.
 
 
 def choose_files(
@@ -36,53 +30,118 @@ def choose_files(
     outputs: Collection[str],
     *,
     sends_nothing: bool,
+    seen: Accesses | None = None,
+    withdrawn: Sequence[str] = (),
 ) -> SharedFiles:
-    """Return the offer of `command`, with the files that it names, those in `sent`, and those of an `earlier` offer.
+    """Return the offer of `command`, with the files that it names or imports, and those that the host agrees to.
 
-    `outputs` has the folders to which the command is known to write.
+    Args:
+        command: The job's command.
+        sent: The paths of --send.
+        earlier: The offer with which the job has begun, whose files stay.
+        outputs: The folders to which the command is known to write.
+        sends_nothing: Whether only the command is offered.
+        seen: What its check has imported, read and written.
+        withdrawn: The paths of --withdraw.
     """
     root = Path.cwd().resolve()
-    words = [_shorten_program(command[0], root), *(_shorten(word, root) for word in command[1:])]
+    words = shorten_command(command, root)
     is_same = earlier is not None and list(earlier.offer.command) == words
     data_arguments = earlier.offer.data_arguments if earlier and is_same else _find_data_arguments(words)
+    seen = seen if seen and data_arguments is None else Accesses()
+    sent = [shorten(path, root) for path in sent]
+    held = [path for path in (earlier.withdrawn if earlier else ()) if not any(map(Path(path).is_relative_to, sent))]
+    gone = [Path(shorten(path, root)).as_posix() for path in withdrawn]
+    held += gone
+    old_files = earlier.offer.files if earlier else ()
+    old = {each.name: each.digest for each in old_files if not any(map(Path(each.name).is_relative_to, gone))}
     names = set[str]()
+    folders = set(earlier.offer.folders if earlier else ())
     if not sends_nothing:
-        finder = _Finder(root, [*map(Path, outputs), *_list_output_arguments(command, sent)])
-        paths = [each.name for each in earlier.offer.files if Path(each.name).exists()] if earlier else []
-        paths += [] if is_same else _list_named(words if data_arguments is None else data_arguments)
-        names = {name for path in [*paths, *sent] for name in finder.iter_files(Path(path))}
-        finder.report()
-        if data_arguments is not None and not names <= {*finder.list_files(_list_named(data_arguments))}:
+        values = [value for value in list_output_values(words) if value not in sent]
+        finder = Finder(root, [*outputs, *values], seen, sent, old, held)
+        named = [] if is_same else list_named(words if data_arguments is None else data_arguments)
+        named = [path for path in named if path not in values or not root.is_relative_to(Path(path).resolve())]
+        names = finder.find([*filter(os.path.lexists, old), *named, *seen.imported, *sent])
+        if data_arguments is not None and not names <= finder.find(list_named(data_arguments)):
             data_arguments = None  # The host has sent more than data.
+        if not is_same and data_arguments is None:
+            wanted, configured_outputs = _list_wanted(root, seen, [*seen.read, *seen.imported, *named])
+            names |= _ask({path: files for path in wanted if (files := finder.find([path]) - names)})
+            folders |= finder.list_folders([*named, *sent], [*values, *configured_outputs, *seen.written])
+        finder.report()
     shared = _hash_files(sorted(names), root, earlier)
-    offer = Offer(words, shared.offer.files, data_arguments, list_versions())
+    folders = {each for each in folders if not any(map(PurePosixPath(each).is_relative_to, held))}
+    folders -= {parent.as_posix() for name in [*names, *folders] for parent in PurePosixPath(name).parents}
+    offer = Offer(words, shared.offer.files, data_arguments, list_versions(), folders=sorted(folders) if names else [])
     if name := offer.find_collision():
         raise UsageError(f"{name} differs from another name only in its case, as some systems forbid. Rename it.")
-    return shared._replace(offer=offer)
+    return shared._replace(offer=offer, withdrawn=held)
 
 
-def check_sent(paths: Sequence[str]) -> None:
-    """Raise a `UsageError` unless all `paths` of --send exist inside the working folder."""
-    for path in map(Path, paths):
-        if not path.exists():
+def check_sent(paths: Sequence[str], flag: str = "--send") -> None:
+    """Raise a `UsageError` unless all `paths` of that `flag` exist inside the working folder."""
+    for path in (Path(shorten(each, Path.cwd().resolve())) for each in paths):
+        if flag == "--send" and not path.exists():
             raise UsageError(
                 f"--send {shell_quote(path)} does not exist. Check its name. For several paths, repeat --send."
             )
         if not path.resolve().is_relative_to(Path.cwd().resolve()):
-            raise UsageError(f"--send {shell_quote(path)} leads out of the working folder. Copy it into that.")
+            raise UsageError(f"{flag} {shell_quote(path)} leads out of the working folder. Copy it into that.")
 
 
-def format_files(files: Sequence[OfferedFile]) -> list[str]:
-    """Return a line with the size of each of the `files`. Of many, those in one folder share a line."""
-    sizes = Counter[str]()
-    counts = Counter[str]()
+def format_files(files: Sequence[OfferedFile], folders: Sequence[str] = ()) -> list[str]:
+    """Return a line with the size of each of the `files`, and one for each of the empty `folders`.
+
+    Of many files, those in one folder share a line, and so do many with one suffix in the working folder.
+    """
+    suffixes = Counter(PurePosixPath(each.name).suffix for each in files if "/" not in each.name)
+    groups = dict[str, list[OfferedFile]]()
     for each in files:
         folder, slash, _ = each.name.partition("/")
-        name = each.name if len(files) <= _LISTED_FILES else folder + slash
-        sizes[name] += each.size
-        counts[name] += 1
-    names = {name: f"{name} ({format_count(counts[name], 'file')})" if name[-1] == "/" else name for name in sizes}
-    return [f"  {format_bytes(size):>9}  {escape_unprintable(names[name])}" for name, size in sizes.items()]
+        suffix = PurePosixPath(each.name).suffix
+        name = folder + slash if slash or suffixes[suffix] <= _LISTED_FILES else f"*{suffix}"
+        groups.setdefault(each.name if len(files) <= _LISTED_FILES else name, []).append(each)
+    lines = []
+    for name, members in groups.items():
+        text = members[0].name if len(members) == 1 else f"{name} ({format_count(len(members), 'file')})"
+        lines.append(f"  {format_bytes(sum(each.size for each in members)):>9}  {escape_unprintable(text)}")
+    return [*lines, *(f"  {'empty':>9}  {escape_unprintable(name)}/" for name in folders)]
+
+
+def _list_wanted(root: Path, seen: Accesses, used: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the paths that the command seems to read, and the outputs that the `used` configurations name."""
+    kinds = Counter((Path(name).parent, Path(name).suffix) for name in seen.read)
+    wanted = [*seen.read, *seen.listed, *(str(x) for (x, _), n in kinds.items() if n >= _LIKE_FILES and x.parts)]
+    outputs = list[str]()
+    output_folders = {parent for name in seen.written for parent in Path(name).parents}
+    for words in (shorten_command(each, root) for each in seen.commands):
+        outputs += list_output_values(words)
+        wanted += [path for path in list_named(words) if path not in outputs]
+    for name in dict.fromkeys(used):
+        named, values = read_configured(Path(name), root)
+        wanted += [path for path in named if Path(path) not in output_folders]
+        outputs += values
+    paths = {Path(path) for path in wanted if Path(path).parts and not Path(path).is_absolute()}
+    return sorted(path.as_posix() for path in paths if paths.isdisjoint(path.parents)), outputs
+
+
+def _ask(wanted: dict[str, set[str]]) -> set[str]:
+    """Return the names of the files of all `wanted` paths if the host agrees to send them, and otherwise none."""
+    if not wanted:
+        return set()
+    say("The command does not name these files, but it has read them, or its scripts and settings name them:")
+    for path, names in wanted.items():
+        size = format_bytes(sum(Path(name).stat().st_size for name in names))
+        text = path if names == {path} else f"{path}/ ({format_count(len(names), 'file')})"
+        print(f"  {size:>9}  {escape_unprintable(text)}", file=sys.stderr)
+    if sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
+        print("Send them to the other sites? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return set[str]().union(*wanted.values())
+    flags = " ".join(f"--send {shell_quote(Path(path))}" for path in wanted)
+    say("They are not sent. If a friend needs them, run this here, also while the job runs:", f"anabranch host {flags}")
+    return set()
 
 
 def _find_data_arguments(words: Sequence[str]) -> list[str] | None:
@@ -93,114 +152,8 @@ def _find_data_arguments(words: Sequence[str]) -> list[str] | None:
     with suppress(ValueError, IndexError):
         output = subprocess.run(command, capture_output=True, check=False).stdout
         arguments = json.loads(output.splitlines()[-1])
-        return arguments and [_shorten(word, Path.cwd().resolve()) for word in arguments]
+        return arguments and [shorten(word, Path.cwd().resolve()) for word in arguments]
     return None
-
-
-def _shorten_program(word: str, root: Path) -> str:
-    """Return the name of a program that is installed here, and elsewhere has another path."""
-    path = Path(_shorten(word, root))
-    if len(Path(word).parts) == 1 and word == path.name:
-        return word
-    is_installed = (
-        path.is_absolute()
-        or find_name_problem(path.as_posix())
-        or (path.parents[1:] and _is_environment(path.parents[1]))
-    )
-    return path.name.removesuffix(".exe") if is_installed else f"./{path.as_posix()}"
-
-
-def _is_environment(folder: Path) -> bool:
-    return (folder / "pyvenv.cfg").is_file() or (folder / "conda-meta").is_dir()
-
-
-def _shorten(word: str, root: Path) -> str:
-    """Return `word` with a relative path in place of an absolute one inside `root`."""
-    option, equals, value = word.rpartition("=")
-    path = Path(value)
-    if path.is_absolute() and path.is_relative_to(root):
-        return f"{option}{equals}{path.relative_to(root).as_posix()}"
-    is_windows_path = IS_WINDOWS and not path.is_absolute() and os.path.exists(value)  # noqa: PTH110 - it never raises
-    return f"{option}{equals}{path.as_posix()}" if is_windows_path else word
-
-
-def _list_named(words: Sequence[str]) -> list[str]:
-    """Return the existing paths that a command names, also as values, in lists, as `-m MODULE` or `MODULE:NAME`."""
-    candidates = [words[0]] if "/" in words[0] and "=" not in words[0] else []
-    for before, word in pairwise(["", *words]):
-        if not (before or word.startswith("--")):
-            continue
-        value = word.partition("=")[2] or word
-        candidates += [word, value, *value.split(",")]
-        if module := re.fullmatch(r"(\w+)[\w.]*" + ("" if before == "-m" else r":\w+.*"), value):
-            candidates += [module[1], f"{module[1]}.py"]
-    return [each for each in dict.fromkeys(candidates) if os.path.exists(each)]  # noqa: PTH110 - it never raises
-
-
-def _list_output_arguments(words: Sequence[str], sent: Sequence[str]) -> list[Path]:
-    """Return the paths that follow options such as --output_dir. This guess only ever keeps a file from being sent."""
-    pairs = [*pairwise(words), *(word.split("=", 1) for word in words if "=" in word)]
-    values = (value for option, value in pairs if _OUTPUT_OPTION.fullmatch(option) and "\0" not in value)
-    return [Path(value).resolve() for value in values if value not in sent]
-
-
-class _Finder:
-    """The search for the files that may be sent from the folder `root`, which are none in these `outputs`."""
-
-    def __init__(self, root: Path, outputs: Collection[Path]) -> None:
-        self._root = root
-        self._outputs = [path for path in outputs if not root.is_relative_to(path)]
-        self._left_out = dict[str, dict[str, None]]()  # the names by their reason
-        self._logs = list[os.stat_result]()
-        for descriptor in (1, 2):
-            with suppress(OSError):
-                self._logs.append(os.fstat(descriptor))
-
-    def iter_files(self, path: Path, *, is_named: bool = True) -> Iterator[str]:
-        """Yield the names of the files at or below `path` that may be sent."""
-        absolute = Path(os.path.abspath(path))  # noqa: PTH100 - a link must keep its name
-        name = absolute.relative_to(self._root).as_posix() if absolute.is_relative_to(self._root) else str(path)
-        try:
-            if reason := self._find_obstacle(absolute, name, is_named=is_named):
-                self._left_out.setdefault(reason, {})[name] = None
-            elif absolute.is_dir():
-                for child in sorted(absolute.iterdir()):
-                    yield from self.iter_files(child, is_named=False)
-            else:
-                yield name
-        except OSError:
-            self._left_out.setdefault("unreadable", {})[name] = None
-
-    def list_files(self, paths: Sequence[str]) -> list[str]:
-        """Return the names that `iter_files` yields for all `paths`."""
-        return [name for path in paths for name in self.iter_files(Path(path))]
-
-    def _find_obstacle(self, path: Path, name: str, *, is_named: bool) -> str:
-        target = path.resolve()
-        if not (path.is_relative_to(self._root) and target.is_relative_to(self._root)):
-            return "outside this folder"
-        if any(part[0] == "." for each in (path, target) for part in each.relative_to(self._root).parts):
-            return "hidden"
-        if any(map(target.is_relative_to, self._outputs)) or any(os.path.samestat(x, path.stat()) for x in self._logs):
-            return "outputs"
-        if path.is_dir():
-            if (path / "tls" / "key.pem").exists():
-                return "keys"
-            if not is_named and (_CHECKPOINT.fullmatch(path.name) or _is_environment(path)):
-                return "outputs"
-            return "links to folders" if path.is_symlink() and not is_named else ""
-        if not path.is_file():
-            return "not plain files"
-        if problem := find_name_problem(name):
-            return f"named with {problem}"
-        with path.open("rb") as file:
-            has_key = _KEY_CONTENT.search(file.read(_INSPECTED_BYTES))
-        return "keys" if has_key or _KEY_NAME.fullmatch(path.name) or _KEY_NAME.fullmatch(target.name) else ""
-
-    def report(self) -> None:
-        """Say what has been left out so far."""
-        if groups := [f"{format_name_list([*names], 5)} ({reason})" for reason, names in self._left_out.items()]:
-            say(f"Not sent: {'; '.join(groups)}.")
 
 
 def _hash_files(names: Sequence[str], root: Path, earlier: SharedFiles | None) -> SharedFiles:
@@ -210,11 +163,15 @@ def _hash_files(names: Sequence[str], root: Path, earlier: SharedFiles | None) -
             "--send-nothing and copy them by hand."
         )
     known = {(x.name, x.size, earlier.stamps[x.name]): x.digest for x in earlier.offer.files} if earlier else {}
+    kept = {x.name: x for x in earlier.offer.files if earlier.find_kept(x)} if earlier else {}
     states = {name: (root / name).stat() for name in names}
     keys = {name: (name, state.st_size, state.st_mtime_ns) for name, state in states.items()}
     files = []
     with closing(ByteProgress("Reading", sum(key[1] for key in keys.values() if key not in known))) as progress:
         for name, state in states.items():
+            if name in kept:
+                files.append(kept[name])
+                continue
             digest = known.get(keys[name]) or hash_file(root / name, progress.count).hexdigest()
             files.append(OfferedFile(name, state.st_size, digest, bool(state.st_mode & stat.S_IXUSR)))
     return SharedFiles(Offer((), files), root, {name: state.st_mtime_ns for name, state in states.items()})

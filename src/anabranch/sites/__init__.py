@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.relay.keys import KeyFolder
     from anabranch.sites.transport.relay.local import describe_listener, listening_locally
     from anabranch.sites.transport.relay.offer import (
+        MAX_COMMAND_CHARACTERS,
         MAX_FILES,
         Offer,
         OfferedFile,
@@ -142,6 +143,7 @@ __all__ = [
     "FROZEN_PROPERTY",
     "HASH_BITS",
     "LOCAL",
+    "MAX_COMMAND_CHARACTERS",
     "MAX_DEFINITION_BYTES",
     "MAX_FILES",
     "NEW",
@@ -296,7 +298,8 @@ export_lazily(
         "sites.transport.relay.reaching": "NoAddressAnswers choose_address find_token_address reach_coordinator "
         "resolve_token",
         "sites.transport.relay.offer": (
-            "MAX_FILES Offer OfferedFile find_name_problem hash_file is_hash_seed is_variable_name"
+            "MAX_COMMAND_CHARACTERS MAX_FILES Offer OfferedFile find_name_problem hash_file is_hash_seed "
+            "is_variable_name"
         ),
         "sites.transport.relay.files": (
             "FINISHED FileChanged Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"

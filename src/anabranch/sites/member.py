@@ -777,14 +777,16 @@ class Membership:
         If `work` is already running, pass its `future`. `cancel` is called to end it if the site would otherwise wait
         for another site's checkpoint.
         """
-        future = future or self._system.start(work)
+        with self._rescuing():
+            return self._follow_work(work, future or self._system.start(work), cancel)
+
+    def _follow_work(self, work: Callable[[], T], future: Future[T], cancel: Callable[[], None] | None) -> T:
         began = self._system.now()
         admission = self.protocol.admission
         while True:
-            with self._rescuing():
-                self._system.wait([future], _CHECK_SECONDS)
-                is_done = future.done()
-                outcome = future.result() if is_done else None  # An error reaches the other processes as any does.
+            self._system.wait([future], _CHECK_SECONDS)
+            is_done = future.done()
+            outcome = future.result() if is_done else None  # An error reaches the other processes as any does.
             missing_round = admission.missing_round
             own_flags = self._describe_wait(outcome, is_done=is_done, seconds=self._system.now() - began)
             flags = _WaitFlags(*map(bool, self.processes.max(*own_flags)))

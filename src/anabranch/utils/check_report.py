@@ -1,10 +1,11 @@
 """The findings that a checked command hands to `anabranch check`, and its progress until then."""
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from anabranch.utils.files import write_json
 from anabranch.utils.hosted_site import HostedSite
@@ -57,6 +58,32 @@ class TimedShare:
     overlap_seconds: float = 0.0
 
 
+class Accesses(NamedTuple):
+    """The paths inside its working folder that a checked command has used, and the `commands` of its processes.
+
+    A file that it has `written` before any read counts as neither `imported` nor `read`.
+    """
+
+    imported: Sequence[str] = ()
+    read: Sequence[str] = ()
+    listed: Sequence[str] = ()
+    written: Sequence[str] = ()
+    commands: Sequence[Sequence[str]] = ()
+
+    @classmethod
+    def collect(cls, hosted: HostedSite) -> "Accesses":
+        """Return what `boot/sitecustomize.py` has noted in the processes of the command."""
+        found: dict[str, list[Any]] = {name: [] for name in cls._fields}
+        written = set[str]()
+        with suppress(FileNotFoundError), Path(hosted.receipts, "accesses").open("rb") as file:
+            for kind, value in (json.loads(line) for line in file if line.endswith(b"\n")):
+                if kind == "written":
+                    written.add(value)
+                if kind in ("written", "commands") or value not in written:
+                    found[kind].append(value)
+        return cls(**found)
+
+
 @dataclass(frozen=True)
 class CheckReport:
     """The result of a check. Its figures are relative to the norm of the whole batches' gradients.
@@ -85,6 +112,7 @@ class CheckReport:
         fingerprint: The text of the program's `Fingerprint`, if it has one.
         is_complete: Whether the program has run until the check had compared all the batches that it wanted to.
         length: The length of the parts' gradients over that of the whole ones, if only that has shown a difference.
+        accesses: The files that the command has used, which only its launcher knows.
     """
 
     verdict: Verdict
@@ -109,6 +137,7 @@ class CheckReport:
     is_complete: bool = True
     length: float | None = None
     fingerprint: str | None = None
+    accesses: Accesses | None = None
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""

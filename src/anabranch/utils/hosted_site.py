@@ -32,7 +32,8 @@ _OUTPUTS = "outputs.json"
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _LEFTOVERS = "leftovers"
-_VARIABLES = "variables"  # `boot/sitecustomize.py` writes it.
+_VARIABLES = "variables"  # `boot/sitecustomize.py` writes this and the next.
+_MISSING = "missing"
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,7 @@ class HostedSite:
         aligns_noise: Whether a check may give the parts of a batch the random numbers of the whole.
         seed: The job's seed for the global generators of Python, NumPy and torch, if it has one.
         hash_seed: The job's PYTHONHASHSEED, if it has one.
+        watched: The absolute path of the folder in which a check notes what the command reads and writes, or "".
     """
 
     version: str
@@ -74,6 +76,7 @@ class HostedSite:
     aligns_noise: bool = True
     seed: int | None = None
     hash_seed: str | None = None
+    watched: str = ""
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -134,6 +137,12 @@ class HostedSite:
         """Return the names of the environment variables that the user's own files have read in a check."""
         with suppress(FileNotFoundError):
             return sorted(set(Path(self.receipts, _VARIABLES).read_text("utf-8", "replace").split()))
+        return []
+
+    def list_missing(self) -> list[str]:
+        """Return the names of the files for lack of which a process of the command may have failed."""
+        with suppress(FileNotFoundError):
+            return Path(self.receipts, _MISSING).read_text("utf-8", "replace").splitlines()
         return []
 
     def delete_leftovers(self) -> None:

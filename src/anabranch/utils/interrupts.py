@@ -10,7 +10,7 @@ from anabranch.utils.hosted_site import process
 from anabranch.utils.platforms import signal_self
 
 _RETRY_SECONDS = 0.003
-_PATIENCE_SECONDS = 5.0  # A site that takes longer waits for the others, and saves if that wait is interrupted.
+_PATIENCE_SECONDS = 3.0  # A site that takes longer waits for the others, and saves if that wait is interrupted.
 
 
 class PatientHandler:

@@ -32,6 +32,7 @@ def protect_files(began: float, spare_folder: Path, on_danger: Callable[[Path], 
         if path := _to_path(file):
             if "w" in mode and path not in stand_ins and path.is_file() and is_protected(path):
                 stand_ins[path] = spare_folder / f"{owner}-{len(stand_ins)}{path.suffix}"
+                sys.audit("open", str(path), mode, os.O_WRONLY)  # The launcher must learn of this write too.
             file = stand_ins.get(path, file)
         return open_file(file, mode, *args, **keywords)
 

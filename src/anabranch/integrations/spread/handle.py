@@ -117,6 +117,7 @@ class Spread:
         setup = Setup(
             module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples, site, sites
         )
+        self._events = setup.events
         setup = replace(setup, averages=averages, has_chosen_split=split_batches is not None)
         if joined:
             setup = replace(setup, site_name=joined.name, site_processes=joined.processes, site_loop=joined.loop)
@@ -631,6 +632,7 @@ class Spread:
     def _guard(self, *, is_whole: bool = False) -> Iterator[None]:
         with default_modes(), torch.no_grad(), self._allow_signal(is_allowed=False):
             try:
+                self._events.guarded_calls += not is_whole
                 self._reshard()
                 yield
             except BaseException:
@@ -638,6 +640,8 @@ class Spread:
                     if is_whole:
                         self._rescue()
                     raise
+            finally:
+                self._events.guarded_calls -= not is_whole
 
 
 @atexit.register
@@ -710,6 +714,39 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()
+
+
+def watch_hosted_training(replica: Spread) -> None:
+    """Tell the launcher that the training of `replica` has begun, and later whether it has finished."""
+    from anabranch.utils.hosted_site import HostedSite, note_saved, process  # A loop without the launcher needs none.
+    from anabranch.utils.interrupts import delay_interrupts
+
+    hosted = HostedSite.read()
+    progress = replica._progress
+    hosted.leave_receipt("joined")
+    hosted.leave_receipt("unfinished")
+    if hosted.read_note("saved") is None:
+        note_saved(0, hosted.folder)
+    process.has_trained = True
+    process.open_sites += 1
+    process.can_save = progress.can_save
+    restore_interrupts = delay_interrupts()
+
+    def note_end() -> None:
+        if progress.has_ended:
+            hosted.withdraw_receipt("unfinished")
+
+    def end_job(error: BaseException | None) -> None:
+        atexit.unregister(note_end)
+        restore_interrupts()
+        process.can_save = lambda: True
+        process.open_sites -= 1
+        note_end()
+        if error is None and progress.has_ended:
+            process.job_number += 1
+
+    atexit.register(note_end)  # A loop with `steps` needs no `finish`.
+    call_at_end(replica, end_job)
 
 
 def watch_hosted_loop(replica: Spread) -> None:

@@ -1,6 +1,5 @@
 """The arguments that make a call of `spread` a site of the job of `anabranch host` or `join`."""
 
-import atexit
 import inspect
 import os
 import shlex
@@ -15,7 +14,7 @@ from torch import nn
 from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
-from anabranch.integrations.spread.handle import Spread, call_at_end, get_progress, list_abandoned, watch_hosted_loop
+from anabranch.integrations.spread.handle import Spread, list_abandoned, watch_hosted_loop, watch_hosted_training
 from anabranch.integrations.spread.site_copy import SiteCopy
 from anabranch.integrations.spread.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.optim import DEFAULT_RULE
@@ -25,8 +24,7 @@ from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, to_option_arguments
 from anabranch.utils.fields import DefaultStr
-from anabranch.utils.hosted_site import HostedSite, note_saved, process
-from anabranch.utils.interrupts import delay_interrupts
+from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
@@ -62,7 +60,7 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
     completing = joining(strategy, options, may_resume=may_resume)
     with nullcontext((strategy, options)) if is_trainer else completing as (strategy, options):
         replica = spread(module, optimizer, strategy, **options)
-    _begin_job(hosted, replica)
+    watch_hosted_training(replica)
     if not is_trainer:
         watch_hosted_loop(replica)
     return replica
@@ -120,35 +118,6 @@ def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -
         yield "allreduce", {name: passed[name] for name in _CHECKED if name in passed} | {"split_batches": True}
     finally:
         process.is_joining = False
-
-
-def _begin_job(hosted: HostedSite, replica: Spread) -> None:
-    """Tell the launcher that the training of `replica` has begun, and later whether it has finished."""
-    progress = get_progress(replica)
-    hosted.leave_receipt("joined")
-    hosted.leave_receipt("unfinished")
-    if hosted.read_note("saved") is None:
-        note_saved(0, hosted.folder)
-    process.has_trained = True
-    process.open_sites += 1
-    process.can_save = progress.can_save
-    restore_interrupts = delay_interrupts()
-
-    def note_end() -> None:
-        if progress.has_ended:
-            hosted.withdraw_receipt("unfinished")
-
-    def end_job(error: BaseException | None) -> None:
-        atexit.unregister(note_end)
-        restore_interrupts()
-        process.can_save = lambda: True
-        process.open_sites -= 1
-        note_end()
-        if error is None and progress.has_ended:
-            process.job_number += 1
-
-    atexit.register(note_end)  # A loop with `steps` needs no `finish`.
-    call_at_end(replica, end_job)
 
 
 def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume: bool) -> tuple[str | None, bool]:

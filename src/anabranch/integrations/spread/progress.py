@@ -437,9 +437,11 @@ class LoopProgress:
         self._get_trainer_step = get_trainer_step or self._get_trainer_step
 
     def can_save(self) -> bool:
-        """Return whether the loop is between two steps, with its schedule and any trainer's count."""
+        """Return whether the loop is between two steps, with its schedule and any trainer's count, or has no news."""
+        if self.has_ended or not self.own_steps:
+            return True
         is_counted = self._get_trainer_step() == self.steps and not self._owes_after_step
-        return self.has_ended or (is_counted and all(runner.is_whole for runner in self._runners))
+        return is_counted and not self._setup.events.guarded_calls and all(runner.is_whole for runner in self._runners)
 
     def rescue(self) -> None:
         """Save the loop as `save_on_failure` has arranged, because it is about to end."""

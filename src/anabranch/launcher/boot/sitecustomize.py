@@ -6,8 +6,10 @@ until the program imports a training library, whose order of imports thus stays 
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,6 +19,8 @@ from types import ModuleType
 from typing import Any
 
 _HOSTED = "ANABRANCH_HOSTED"
+_FILE = os.path.realpath(__file__)
+_ACCESSES = frozenset({"open", "exec", "import", "os.rename", "os.listdir", "os.scandir"})
 _READERS = ("getenv", "get", "__contains__", "setdefault", "expandvars")
 _SEEDED = {"torch": "manual_seed", "numpy.random": "seed"}
 _WATCHED = (
@@ -70,8 +74,7 @@ def _note_variables(hosted: dict[str, Any]) -> None:
                 frame = frame.f_back
             if name not in noted and _is_users(frame, folder) and _locate(frame) not in copying:
                 noted.add(name)
-                with suppress(OSError), open(os.path.join(hosted["receipts"], "variables"), "ab") as file:
-                    file.write(os.fsencode(f"{name}\n"))
+                _leave_receipt(hosted, "variables", name)
             return value
 
     os.environ.__class__ = Environment
@@ -87,9 +90,62 @@ def _locate(frame: Any) -> object:
     return frame.f_code, frame.f_lasti
 
 
-def _leave_receipt(hosted: dict[str, Any], event: str) -> None:
-    with suppress(OSError), open(os.path.join(hosted["receipts"], event), "ab"):
-        pass
+def _leave_receipt(hosted: dict[str, Any], event: str, *lines: str) -> None:
+    with suppress(OSError), open(os.path.join(hosted["receipts"], event), "ab") as file:
+        file.write(os.fsencode("".join(f"{line}\n" for line in lines)))
+
+
+def _note_accesses(hosted: dict[str, Any]) -> None:
+    """List what the process imports, reads, lists and writes in the watched folder, by Python's audit events."""
+    root = os.path.join(hosted["watched"], "")
+    noted: set[tuple[str, str]] = set()
+
+    def note(kind: str, path: object) -> None:
+        if not isinstance(path, (str, bytes, os.PathLike)):
+            return
+        absolute = os.path.abspath(os.fsdecode(path))
+        if "-packages" in absolute or "__pycache__" in absolute or (kind, absolute) in noted:
+            return
+        noted.add((kind, absolute))
+        folder, name = os.path.split(absolute)
+        inner = absolute if absolute.startswith(root) else os.path.join(os.path.realpath(folder), name)
+        if inner.startswith(root) and (kind == "written" or os.path.exists(inner)) and not _is_own(inner):
+            _leave_receipt(hosted, "accesses", json.dumps([kind, inner[len(root) :].replace(os.sep, "/")]))
+
+    def watch(event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _ACCESSES:
+            return
+        with suppress(OSError, ValueError, AttributeError):
+            if event == "open":
+                is_written = arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_EXCL)
+                note("written" if is_written else "read", arguments[0])
+                note("written", arguments[0] if arguments[2] & os.O_RDWR else None)
+            elif event in ("exec", "import"):
+                note("imported", arguments[0].co_filename if event == "exec" else arguments[1])
+            elif event == "os.rename":
+                note("written", arguments[1])
+            elif not re.search(r"importlib|pkgutil|pkg_resources", sys._getframe(1).f_code.co_filename):
+                note("listed", arguments[0])
+
+    _leave_receipt(hosted, "accesses", json.dumps(["commands", getattr(sys, "orig_argv", ["python"])]))
+    sys.addaudithook(watch)
+
+
+def _is_own(path: str) -> bool:
+    """Return whether `path` belongs to Anabranch, whose source may lie in the working folder."""
+    return path.startswith(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(_FILE))), ""))
+
+
+def _note_missing(hosted: dict[str, Any], folder: str) -> None:
+    """Name the file or the module for lack of which the process has failed, as seen from the `folder` of its start."""
+    error = getattr(sys, "last_value", None)
+    names = []
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        names = [error.name.replace(".", "/") + ending for ending in ("", ".py")]
+    elif isinstance(error, OSError):  # Some libraries have the name only in their message.
+        names = [str(error.filename)] if error.filename else re.findall(r"[^\s'\"]*[/.]\w[^\s'\"]*\w", str(error))[:8]
+    with suppress(ValueError):
+        _leave_receipt(hosted, "missing", *(os.path.relpath(name, folder).replace(os.sep, "/") for name in names))
 
 
 class _Loader:
@@ -153,5 +209,8 @@ if __name__ == "sitecustomize":
             random.seed(_hosted["seed"])
         if _hosted.get("check"):
             _note_variables(_hosted)
+        if _hosted.get("watched"):
+            _note_accesses(_hosted)
+        atexit.register(_note_missing, _hosted, os.path.abspath(""))
         sys.meta_path.insert(0, _Finder(_hosted))
     _run_hidden_sitecustomize()

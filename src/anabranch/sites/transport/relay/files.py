@@ -5,7 +5,7 @@ The coordinator answers with the offer, or with those bytes in order. The site a
 empty text. A text from the coordinator instead names a file that is no longer the offered one.
 
 The site's text may also be "mismatch" and some words on how its program differs. Or it is "visit", the step that the
-site has saved, and 1 if it trains. The answer to that is the offer's digest, or "finished" once the job has.
+site has saved, and 1 if it trains. The answer to that is the offer's edition, or "finished" once the job has.
 
 The coordinator keeps only as many bytes in flight as delay its link by a little, as in LEDBAT (RFC 6817, without its
 filters). A full queue there would hold up the rounds and the heartbeats of the sites that already train.
@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,7 +30,7 @@ from aiohttp import ClientWebSocketResponse, WSMsgType, web
 from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.dialer import DialError, open_websocket
 from anabranch.sites.transport.relay.messages import Malformed
-from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile
+from anabranch.sites.transport.relay.offer import MAX_FILES, Offer, OfferedFile, hash_file
 from anabranch.sites.transport.relay.tokens import Relay
 
 _OFFER = "offer"
@@ -48,11 +49,20 @@ _SILENT_SECONDS = 60.0
 
 
 class SharedFiles(NamedTuple):
-    """An `offer` whose files are in `folder`. `stamps` has the time of each one's last change, in nanoseconds."""
+    """An `offer` whose files are in `folder`. `stamps` has the time of each one's last change, in nanoseconds.
+
+    The host has `withdrawn` some paths. The folder `kept` has the first content of files that the job itself rewrites.
+    """
 
     offer: Offer
     folder: Path
     stamps: Mapping[str, int]
+    withdrawn: Sequence[str] = ()
+    kept: Path | None = None
+
+    def find_kept(self, offered: OfferedFile) -> Path | None:
+        """Return the copy of an `offered` file, if there is one."""
+        return path if self.kept and (path := self.kept / offered.digest).is_file() else None
 
 
 class Visit(NamedTuple):
@@ -123,7 +133,9 @@ async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles, re
         await connection.send_str(shared.offer.text)
     elif visit := _VISIT.fullmatch(request):
         is_finished = reports.is_finished
-        await connection.send_str(FINISHED if is_finished else await asyncio.to_thread(lambda: shared.offer.digest))
+        await connection.send_str(
+            FINISHED if is_finished else await asyncio.to_thread(lambda: shared.offer.edition or shared.offer.digest)
+        )
         reports.visits[name] = Visit(time.monotonic(), int(visit[1]), visit[2] == "1", is_finished)
     elif request.startswith(_MISMATCH):
         reports.mismatches[name] = request.split()[1:][:_MAX_WORDS]
@@ -171,16 +183,26 @@ async def _iter_pieces(shared: SharedFiles, wanted: Sequence[tuple[str, int]]) -
 
 def _read_block(shared: SharedFiles, offered: OfferedFile, offset: int) -> bytes:
     """Return the next bytes of a file, unless anything else has taken its place since it was offered."""
-    path = shared.folder / offered.name
+    kept = shared.find_kept(offered)
+    path = kept or shared.folder / offered.name
     with suppress(OSError):
         if path.is_file() and path.resolve().is_relative_to(shared.folder):
             with path.open("rb") as file:
                 file.seek(offset)
                 block = file.read(_BLOCK_BYTES)
                 state = os.fstat(file.fileno())
-            if (state.st_size, state.st_mtime_ns) == (offered.size, shared.stamps[offered.name]):
+            is_untouched = state.st_mtime_ns == shared.stamps[offered.name]
+            version = (state.st_mtime_ns, state.st_ino)
+            if state.st_size == offered.size and (is_untouched or _hash_version(path, version) == offered.digest):
                 return block
     raise FileChanged(offered.digest)
+
+
+@lru_cache(maxsize=1024)
+def _hash_version(path: Path, version: tuple[int, int]) -> str:
+    """Return the hash of a file that may have been rewritten, or "" unless it still has that time and inode."""
+    digest = hash_file(path, int).hexdigest()
+    return digest if (path.stat().st_mtime_ns, path.stat().st_ino) == version else ""
 
 
 # A site's side.
@@ -192,7 +214,7 @@ async def fetch_offer(relay: Relay) -> Offer:
 
 
 async def visit_host(relay: Relay, saved: int, *, is_training: bool) -> str:
-    """Report the `saved` step to `relay`. Return the digest of its offer or `FINISHED`, or raise a `DialError`."""
+    """Report the `saved` step to `relay`. Return the edition of its offer or `FINISHED`, or raise a `DialError`."""
     return await _ask(relay, f"visit {saved} {is_training:d}", _VISIT_SECONDS)
 
 

@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 from anabranch.errors import UsageError
 
 MAX_FILES = 50_000
+MAX_COMMAND_CHARACTERS = 8000
 SEEDS = 1 << 32
 MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
 
-_FORMAT = 2  # Format 1 had no seeds, no variables and no fingerprint.
-_MAX_COMMAND_CHARACTERS = 8000
+_FORMAT = 3  # Format 1 had no seeds, no variables and no fingerprint, and 2 no folders and no edition.
 _MAX_VERSIONS = 100
 _BLOCK_BYTES = 1 << 20
 _HASH = re.compile(r"[0-9a-f]{64}")
@@ -51,6 +51,8 @@ class Offer:
         hash_seed: The job's PYTHONHASHSEED, if it has one.
         variables: The environment variables that the host has chosen to send.
         fingerprint: The text of what the host's check has seen of the program, which a site's must match.
+        folders: The empty folders that the command needs, such as those of its outputs.
+        edition: The `digest` with which the host's program has started. Adding or withdrawing a file keeps it.
     """
 
     command: Sequence[str]
@@ -61,6 +63,11 @@ class Offer:
     hash_seed: str | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
     fingerprint: str | None = None
+    folders: Sequence[str] = ()
+    edition: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "folders", tuple(self.folders))
 
     @property
     def text(self) -> str:
@@ -70,7 +77,7 @@ class Offer:
     @property
     def digest(self) -> str:
         """The hash of the command, the files and any variables, which is what a user agrees to."""
-        content = [self.command, self.files, *sorted(self.variables.items())]
+        content = [self.command, self.files, *sorted(self.variables.items()), *self.folders]
         return hashlib.sha256(json.dumps(content).encode()).hexdigest()
 
     @classmethod
@@ -81,16 +88,17 @@ class Offer:
         except (ValueError, RecursionError):
             raise _make_error("it is not JSON") from None
         match content:
-            case {"format": 1 | 2, "command": command, "files": list(files), "versions": dict(versions)}:
+            case {"format": 1 | 2 | 3, "command": command, "files": list(files), "versions": dict(versions)}:
                 data_arguments = content.get("data_arguments")
             case _:
                 raise _make_error(f"it does not have format {_FORMAT}")
         if not (_is_command(command) and command and (data_arguments is None or _is_command(data_arguments))):
-            raise _make_error(f"its command is not a list of texts with at most {_MAX_COMMAND_CHARACTERS:,} characters")
+            raise _make_error(f"its command is not a list of texts with at most {MAX_COMMAND_CHARACTERS:,} characters")
         if len(files) > MAX_FILES:
             raise _make_error(f"it has {len(files):,} files, and the limit is {MAX_FILES:,}")
         known = {name: x for name, x in versions.items() if isinstance(x, str) and _VERSION.fullmatch(x)}
         offer = cls(command, [*map(_parse_file, files)], data_arguments, dict([*known.items()][:_MAX_VERSIONS]))
+        offer = _add_folders(offer, content)
         if name := offer.find_collision():
             raise _make_error(f"the name {name!r} stands for two files or folders")
         return _add_program_settings(offer, content)
@@ -98,7 +106,8 @@ class Offer:
     def find_collision(self) -> str:
         """Return a name that some systems could not tell from that of another file or folder, or ""."""
         keys = [PurePosixPath(unicodedata.normalize("NFC", each.name).casefold()) for each in self.files]
-        taken = {parent for key in keys for parent in key.parents}
+        folders = [PurePosixPath(unicodedata.normalize("NFC", name).casefold(), "file") for name in self.folders]
+        taken = {parent for key in [*keys, *folders] for parent in key.parents}
         for key, each in zip(keys, self.files, strict=True):
             if key in taken:
                 return each.name
@@ -109,7 +118,8 @@ class Offer:
 def find_name_problem(name: str) -> str:
     """Return why a file with that `name` cannot be sent, or "" if it can."""
     parts = name.split("/")
-    if not name.isprintable() or _FORBIDDEN.search(name):
+    is_printable = name.isprintable() or all(x.isprintable() or unicodedata.category(x) == "Zs" for x in name)
+    if not is_printable or _FORBIDDEN.search(name):
         return "a sign that some systems forbid"
     if len(name.encode()) > MAX_NAME_BYTES:
         return f"more than {MAX_NAME_BYTES} bytes"
@@ -141,6 +151,15 @@ def is_variable_name(name: str) -> bool:
     return bool(re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]{0,99}", name)) and not is_reserved
 
 
+def _add_folders(offer: Offer, content: Mapping[str, Any]) -> Offer:
+    folders = content.get("folders", [])
+    edition = content.get("edition", "")
+    is_list = isinstance(folders, list) and len(folders) <= MAX_FILES
+    if not (is_list and all(isinstance(name, str) and not find_name_problem(name) for name in folders)):
+        raise _make_error("a folder has no valid name")
+    return replace(offer, folders=folders, edition=edition if _HASH.fullmatch(str(edition)) else "")
+
+
 def _add_program_settings(offer: Offer, content: Mapping[str, Any]) -> Offer:
     seed = content.get("seed")
     hash_seed = content.get("hash_seed")
@@ -159,7 +178,7 @@ def _is_command(words: object) -> bool:
     if not (isinstance(words, list) and all(isinstance(word, str) for word in words)):
         return False
     text = " ".join(words)
-    return len(text) <= _MAX_COMMAND_CHARACTERS and not re.search("[\0\ud800-\udfff]", text)
+    return len(text) <= MAX_COMMAND_CHARACTERS and not re.search("[\0\ud800-\udfff]", text)
 
 
 def _parse_file(entry: Any) -> OfferedFile:
