@@ -114,7 +114,7 @@ def test_onnx_export_without_onnxscript_names_missing_package(
     monkeypatch.setitem(sys.modules, "onnxscript", None)
     message = error_message_of(capsys, 2, "export", str(folder / "dbn"), "--format", "onnx")
     assert "requires the package onnxscript" in message
-    assert "pip install 'anabranch[onnx]'" in message
+    assert "pip install onnx onnxscript" in message
 
 
 def test_invalid_output_path_or_missing_run_is_usage_error(folder: Path, capsys: Captured) -> None:

@@ -154,7 +154,9 @@ def test_a_users_module_of_the_same_name_is_still_called(tmp_path, monkeypatch, 
 
 def test_hf_without_transformers_names_the_extra(book, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "transformers", None)
-    assert "anabranch[hf]" in error_message_of(capsys, 2, "train", *arguments(book, "hf:a/b", tmp_path / "run"))
+    assert "pip install transformers" in error_message_of(
+        capsys, 2, "train", *arguments(book, "hf:a/b", tmp_path / "run")
+    )
 
 
 @pytest.mark.slow

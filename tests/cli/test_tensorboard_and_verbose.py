@@ -101,7 +101,7 @@ def test_missing_tensorboard_package_gives_install_hint(
     monkeypatch.setattr("anabranch.training.callbacks.trackers.importlib.util.find_spec", lambda _: None)
     message = error_message_of(capsys, 2, "train", "--data", data, "--tensorboard", "--out", str(tmp_path / "run"))
     assert message.startswith("--tensorboard requires the tensorboard package")
-    assert "pip install 'anabranch[tensorboard]'" in message
+    assert "pip install tensorboard" in message
     assert not (tmp_path / "run").exists()
 
 

@@ -26,6 +26,7 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import open_session
+from anabranch.strategies.auto import Auto
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.sync.outer import should_offload
 from anabranch.utils import gpus, platforms
@@ -373,7 +374,7 @@ def home_card():
     torch.cuda.reset_peak_memory_stats()
     size = torch.cuda.max_memory_allocated() + (1 << 20)
     torch.cuda.mem_get_info = lambda _: (1 << 40, size)
-    unset = anabranch.strategies.Auto().offload
+    unset = Auto().offload
     offloads = [should_offload(unset, weights, frozen) for frozen in (0, 40_000)]
     spills = []
     for is_wsl, length in ((True, 1), (False, 1 << 20), (True, 1), (True, 1)):

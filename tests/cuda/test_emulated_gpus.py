@@ -295,6 +295,11 @@ def test_auto_keeps_its_state_on_the_host_if_the_gpu_is_short_of_memory(tmp_path
         assert runs["host"]["weights"] == pytest.approx(runs["gpu"]["weights"], abs=1e-3)
 
 
+def test_frozen_base_keeps_the_state_on_the_host_and_a_spill_shows_once_in_wsl(tmp_path):
+    result = run_scenarios(tmp_path, 1, ["home_card"])["home_card"]
+    assert result == {"offloads": [False, True], "spills": [False, False, True, False]}
+
+
 @pytest.mark.parametrize(("options", "dtype"), [([], "bf16-mixed"), (["--dtype", "float32"], "float32")])
 def test_new_site_on_a_gpu_chooses_its_precision(options, dtype, tmp_path):
     coordinator = Coordinator()

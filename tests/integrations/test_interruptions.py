@@ -195,6 +195,19 @@ def test_site_that_drifts_again_is_told_why_and_gets_no_third_transfer(relay, re
     assert sum("west" in entry.get("dropped", ()) for entry in log) == 2
 
 
+@ignore_notices
+def test_weights_that_drift_slowly_are_refreshed_and_nobody_is_dropped(relay, capsys):
+    def drift(_replica, model, _x):
+        with torch.no_grad():
+            model[0].weight.mul_(1 + 5e-5)
+
+    options = {"start_sites": 2, "steps": 100}
+    east, west = get_results(start_in_turn(relay, options, options | {"on_batch": drift}))
+    assert not any(entry.get("dropped") for entry in east.membership_log)
+    assert torch.equal(east.weights, west.weights)
+    assert "weights drift apart" in "".join(capsys.readouterr())
+
+
 # Saving.
 
 

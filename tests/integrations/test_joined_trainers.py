@@ -19,6 +19,7 @@ from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
 from anabranch.integrations.spread.handle import get_progress
 from anabranch.models import extra_state
 from anabranch.strategies.multisite import tuner
+from anabranch.utils import gpus
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 
@@ -237,3 +238,21 @@ def test_site_counts_by_the_batch_that_the_trainer_has_found_to_fit(tmp_path):
     [callback] = [each for each in trainer.callback_handler.callbacks if hasattr(each, "replica")]
     work = [entry["work"]["a"] for entry in callback.replica.membership_log if entry.get("work")]
     assert work[0][1] == sizes[-1] < 8
+
+
+@pytest.mark.slow
+def test_site_whose_card_spills_halves_its_microbatch_and_keeps_the_result(tmp_path, monkeypatch):
+    def train(folder, sizes):
+        torch.manual_seed(0)
+        site = {"join": torch.distributed.HashStore(), "split_batches": True}
+        trainer = make_trainer(tmp_path / folder, site, per_device_train_batch_size=8, max_steps=4)
+        trainer.model.register_forward_pre_hook(lambda _, __, inputs: sizes.append(len(inputs["x"])), with_kwargs=True)
+        trainer.train()
+        return flatten(trainer.model)
+
+    whole = train("whole", [])
+    sizes = []
+    monkeypatch.setattr(gpus, "take_spill", lambda _: sizes[-1:] == [8] and not sizes.append(0))
+    with pytest.warns(UserWarning, match="spilled into system memory.*at most 4"):
+        assert torch.allclose(train("spilled", sizes), whole, atol=1e-5)
+    assert sizes[-6:] == [4] * 6

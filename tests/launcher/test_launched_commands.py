@@ -232,7 +232,7 @@ def test_interpreter_without_anabranch_gets_its_pip_command(start, tmp_path):
     run = start(
         "host", *UNCHECKED, "--", "sh", "-c", f"PYTHONPATH=${{PYTHONPATH%%:*}}:.. {python} -c 'import torch'; true"
     )
-    assert f"{python} -m pip install anabranch==" in run.finish(2)
+    assert f"{python} -m pip install ." in run.finish(2)
 
 
 @pytest.mark.processes

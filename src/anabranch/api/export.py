@@ -27,7 +27,7 @@ from anabranch.utils.formatting import format_name_list
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
 
-ONNX_INSTALL_COMMAND = "pip install 'anabranch[onnx]'"
+ONNX_INSTALL_COMMAND = "pip install onnx onnxscript"
 METADATA_KEY = "data.json"  # the metadata key under which an exported file describes the preprocessing
 INPUT, BATCH = "x", "batch"  # names in the ONNX graph
 _MAX_ROUNDING_ERROR = 1e-4  # in scaled inputs, whose spread is about 1

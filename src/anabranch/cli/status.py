@@ -81,8 +81,8 @@ def main(arguments: Sequence[str]) -> int:
 def _choose_token_file(sites: Sequence[SiteFolder]) -> str:
     sites = [site for site in sites if site.read_run()] or sites
     if len(sites) > 1:
-        commands = "".join(f"\n  anabranch status {shell_quote(site.token_file)}" for site in sites)
-        raise UsageError(f"This folder has joined several jobs. Run one of these:{commands}")
+        commands = " or ".join(f"`anabranch status {shell_quote(site.token_file)}`" for site in sites)
+        raise UsageError(f"This folder has joined several jobs. Run {commands}.")
     return str(sites[0].token_file)
 
 
@@ -137,7 +137,9 @@ def format_status(status: Status) -> Iterator[str]:
         yield from wrap_lines(times, COLUMNS)
     if status["sites"]:
         yield ""
-        yield from _format_table([[*map(escape_unprintable, row)] for row in tabulate_sites(status)])
+        names, *others = zip(*tabulate_sites(status), strict=True)
+        columns = [names, *(each for each in others if set(each[1:]) != {"-"})]
+        yield from _format_table([[*map(escape_unprintable, row)] for row in zip(*columns, strict=True)])
         if advice := describe_batches(status.get("balanced_batches", {})):
             yield from wrap_lines(escape_unprintable(advice), COLUMNS)
     if losses := status["losses"]:

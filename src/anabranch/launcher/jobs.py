@@ -78,7 +78,7 @@ def repeats_command(folder: JobFolder, command: Sequence[str]) -> bool:
 def _get_job(number: int) -> JobFolder:
     jobs = JobFolder.list_all()
     if JobFolder(number) not in jobs:
-        known = f"Its jobs are:\n{_format_jobs(jobs)}" if jobs else "Change to the folder of `anabranch host`."
+        known = f"Its last is {jobs[-1].number}." if jobs else "Change to the folder of `anabranch host`."
         raise UsageError(f"This folder has no job {number}. {known}")
     return JobFolder(number)
 
@@ -92,11 +92,12 @@ def _read_state(job: JobFolder) -> str:
 def _ask(jobs: Sequence[JobFolder]) -> JobFolder:
     if len(jobs) == 1:
         return jobs[0]
+    print(_format_jobs(jobs), file=sys.stderr)
     if sys.stdin and sys.stdin.isatty():
-        print(f"{_format_jobs(jobs)}\nWhich of these jobs? ", end="", file=sys.stderr, flush=True)
+        print("Which of these jobs? ", end="", file=sys.stderr, flush=True)
         if job := {str(job.number): job for job in jobs}.get(sys.stdin.readline().strip()):
             return job
-    raise UsageError(f"This folder has several such jobs. Pass --job N with one of these:\n{_format_jobs(jobs)}")
+    raise UsageError("This folder has several such jobs. Pass --job N with one of those above.")
 
 
 def _format_jobs(jobs: Sequence[JobFolder]) -> str:

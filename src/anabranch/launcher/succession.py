@@ -23,10 +23,8 @@ def advise_take_over(site: SiteFolder) -> None:
 def check_no_stranded_site() -> None:
     """Raise a `UsageError` if a new job would begin where a further site has saved an unfinished one."""
     for site in filter(SiteFolder.has_state, SiteFolder.list_joined()):
-        raise UsageError(
-            f"This folder has an unfinished job of another host. {_describe_state(site)} Pass --new to start another "
-            f"job, or continue that one as its host with:\n  {_format_command(site)}"
-        )
+        advise_take_over(site)
+        raise UsageError("This folder has an unfinished job of another host. Continue that, or pass --new.")
 
 
 def take_over(name: str) -> tuple[JobFolder, JobRecord]:

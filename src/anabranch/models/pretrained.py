@@ -22,7 +22,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import read_tensor_file
 from anabranch.utils.torch_compat import reset_kernels
 
-HF_INSTALL_COMMAND = "pip install 'anabranch[hf]'"
+HF_INSTALL_COMMAND = "pip install transformers"
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer_config.json", "vocab.json", "vocab.txt"),

@@ -43,9 +43,7 @@ def check_table_path(path: Path) -> None:
         try:
             import pyarrow  # noqa: F401
         except ImportError as error:
-            raise UsageError(
-                f"Writing {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
-            ) from error
+            raise UsageError(f"Writing {path} requires pyarrow. Install it with: pip install pyarrow") from error
 
 
 def write_table(chunks: Iterable[Chunk], path: Path, float_format: str = "%s") -> int:

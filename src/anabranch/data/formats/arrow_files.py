@@ -17,9 +17,7 @@ def open_arrow_file(path: Path) -> Iterator[tuple[BinaryIO, bytes]]:
     try:
         import pyarrow
     except ImportError as error:
-        raise UsageError(
-            f"Reading {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
-        ) from error
+        raise UsageError(f"Reading {path} requires pyarrow. Install it with: pip install pyarrow") from error
     with translate_read_errors(path), path.open("rb") as file:
         magic = file.read(len(ARROW_MAGIC))
         file.seek(0)

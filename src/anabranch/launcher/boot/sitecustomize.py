@@ -39,8 +39,9 @@ def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
     if problem:
         _leave_receipt(hosted, "refused")
         message = (
-            f"The command's Python {problem}, but needs the launcher's release. Run:\n"
-            f"  {sys.executable} -m pip install anabranch=={hosted['version']}"
+            f"The command's Python {problem}, but needs the launcher's release, {hosted['version']}. In its "
+            "checkout, run:\n"
+            f"  {sys.executable} -m pip install ."
         )
         if (path := getattr(sys.modules.get("anabranch"), "__file__", None) or "").endswith("anabranch.py"):
             message = f"{path} hides the package of that name. Rename the file."

@@ -52,7 +52,7 @@ def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = 
     try:
         import h5py
     except ImportError as error:
-        raise UsageError(f"Reading {path} requires h5py. Install it with: pip install 'anabranch[hdf5]'") from error
+        raise UsageError(f"Reading {path} requires h5py. Install it with: pip install h5py") from error
     with translate_read_errors(path), path.open("rb"):  # open() reports a permission error more clearly than h5py.
         matlab = h5py.File(path, "r").visititems(lambda _, item: "MATLAB_class" in item.attrs or None)
     opened = partial(_open_hdf5, behavior=behavior)
