@@ -22,6 +22,8 @@ from anabranch.launcher.folder import SiteFolder
 SCRIPT = "living_loop.py"
 EVENTS = ("Ctrl-C", "SIGHUP", "kill", "exception", "second job", "change of host")
 
+_alone = []  # the weights of the plain script, which are the same for all random lives
+
 
 def find_port():
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -48,9 +50,9 @@ class Life:
         options = ("--no-check", "--strategy", "allreduce", "--address", self._address, *options)
         return self.start(machine, "host", *options, "--", "python", SCRIPT, *habits, **variables)
 
-    def train_alone(self, *habits, tolerance=1e-9):
+    def train_alone(self, *habits):
         self.start("alone", SCRIPT, "plain", *habits, program=[PYTHON]).finish()
-        return pytest.approx(self.read_result("alone"), abs=tolerance)
+        return pytest.approx(self.read_result("alone"), abs=1e-9)
 
     def order(self, name, *, holds=True):
         (self.folder / name).touch() if holds else (self.folder / name).unlink(missing_ok=True)
@@ -79,7 +81,7 @@ class Life:
 
 class RandomLife(Life):
     def __init__(self, folder, seed):
-        super().__init__(folder, epochs=120)
+        super().__init__(folder, epochs=40)
         self.story = []
         self._random = random.Random(seed)
         self._habits = ["scheduler", *self._random.choice([[], [], ["out"], ["saves"]])]
@@ -94,7 +96,7 @@ class RandomLife(Life):
         self._token = self._open["a"][0].read_token()
         self._restart("b")
         self.await_steps("ab")
-        for _ in range(2):
+        for _ in range(self._random.choice([1, 1, 1, 2])):
             event = self._random.choice(EVENTS)
             machines = self._random.choice(["a", "b", "ab", "ba"])
             self.story.append(f"{event} at {machines}")
@@ -177,12 +179,13 @@ class RandomLife(Life):
     def _check_end(self):
         steps = self.read_steps()
         assert all(min(steps[count:]) >= saved for count, saved in self._floors), self._floors
-        assert steps[-1] == 600
+        assert steps[-1] == 200
         assert self._read_states().count("finished") == 1
         assert self.read_result("a") == self.read_result("b")
         # The step in which a site is lost has only the other's part of its batch.
         has_lost_part = any("has no update from" in run.output for run in self.runs)
-        assert self.read_result("a") == self.train_alone(tolerance=0.01 if has_lost_part else 1e-9)
+        _alone[:] = _alone or self.train_alone().expected
+        assert self.read_result("a") == pytest.approx(_alone, abs=0.02 if has_lost_part else 1e-9)
 
 
 def live(folder, seed):

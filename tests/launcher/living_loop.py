@@ -55,7 +55,7 @@ def follow_orders(step):
     if (life / f"{machine}.fails").exists() or step == int(os.environ.get("FAIL_AT", "0")):
         raise ArithmeticError
     if (life / "slow").exists():
-        time.sleep(0.15)
+        time.sleep(0.25 if step < 100 else 1)
 
 
 first = restore() if "restores_early" in habits else 0

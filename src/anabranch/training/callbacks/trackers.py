@@ -69,7 +69,7 @@ def check_tensorboard() -> None:
     """Raise `UsageError` if the tensorboard package is not installed."""
     if importlib.util.find_spec("tensorboard") is None:
         raise UsageError(
-            f"{flag('tensorboard')} requires the tensorboard package. Install it with: pip install tensorboard."
+            f"{flag('tensorboard')} requires the tensorboard package. Install it with: pip install tensorboard"
         )
 
 
