@@ -128,7 +128,7 @@ def list_users(pattern):
 
 @pytest.mark.slow
 def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
-    calls = r"\.(find_due_step|report_step|report_length|_?membership\.agree_on_length)\("
+    calls = r"\.(find_due_step|report_step|report_length|board\.agree_on_length)\("
     assert list_users(calls) == {"strategies/multisite/job_steps.py"}
     assert not list_users(r"[-+] [\w.()]*step_offset|step_offset [-+]")
     assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}

@@ -58,6 +58,15 @@ def test_own_loop_ends_with_the_same_low_error_on_both_ranks(tmp_path):
     assert float(first) < 15
 
 
+@pytest.mark.usefixtures("warm_python")
+def test_hosted_loop_ends_with_the_same_low_error_at_both_sites(tmp_path):
+    host = ["-m", "anabranch", "host", "--try-sites", "2", "--"]
+    output = run_python(tmp_path, *host, sys.executable, EXAMPLES / "hosted_loop.py")
+    (error,) = re.findall(r"test error ([\d.]+)%", output)
+    assert float(error) < 15
+    assert any(f"test error {error}%" in log.read_text() for log in tmp_path.glob(".anabranch/**/site2/*.log"))
+
+
 # The example has a fixed model, and starts three times.
 @pytest.mark.usefixtures("warm_python")
 def test_pretraining_on_two_sites_resumes_in_mid_round_with_any_number_of_processes(tmp_path):

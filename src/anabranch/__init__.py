@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from anabranch.types import Batch as Batch
     from anabranch.types import Step as Step
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 install_aliases()
 explain_missing_packages()

@@ -248,7 +248,7 @@ def test_mpi_ranks_stop_early_at_the_same_epoch_with_the_same_weights(data: str,
         ({"keep": "best", "strategy": "hogwild"}, "keep.*best.* requires a synchronous strategy"),
         ({"patience": 0}, "patience must be at least 1 epoch, but got 0"),
         ({"validation_fraction": 0.2}, "validation_fraction requires patience or keep='best'"),
-        ({"patience": 2, "validation_fraction": 1.5}, r"validation fraction must be above 0 and below 1, got 1\.5"),
+        ({"patience": 2, "validation_fraction": 1.5}, r"validation fraction must be at least 0 and below 1, got 1\.5"),
     ],
 )
 def test_invalid_early_stopping_options_raise_usage_error(data: str, options: dict[str, Any], message: str) -> None:

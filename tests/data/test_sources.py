@@ -237,10 +237,10 @@ def test_unknown_dataset_name_or_unusable_path_raises_usage_error(
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"test_fraction": 0.0}, "The test fraction must be above 0 and below 1, got 0.0."),
-        ({"test_fraction": 1.0}, "The test fraction must be above 0 and below 1, got 1.0."),
-        ({"test_fraction": float("nan")}, "The test fraction must be above 0 and below 1, got nan."),
-        ({"validation_fraction": 1.5}, "The validation fraction must be above 0 and below 1, got 1.5."),
+        ({"test_fraction": -0.1}, "The test fraction must be at least 0 and below 1, got -0.1."),
+        ({"test_fraction": 1.0}, "The test fraction must be at least 0 and below 1, got 1.0."),
+        ({"test_fraction": float("nan")}, "The test fraction must be at least 0 and below 1, got nan."),
+        ({"validation_fraction": 1.5}, "The validation fraction must be at least 0 and below 1, got 1.5."),
         ({"scale": "standart"}, "Unknown scale 'standart'. Did you mean 'standard'?"),
         ({"classes": 0}, "The number of classes must be at least 1, got 0."),
     ],

@@ -84,7 +84,7 @@ def test_random_project_arrives_as_the_host_has_listed_it(start, tmp_path, seed)
     host = start("host", *LOOPBACK, *PAIR, "--", "python", "train.py", *arguments, program=ON_TERMINAL)
     friend = start("join", host.read_token(), "-y", place="friend")
     friend.finish()
-    listing = host.finish().partition("Further sites get the command")[2].partition("To add a machine")[0]
+    listing = host.finish().partition("Other sites get the command")[2].partition("To add a machine")[0]
     fetched, folder = list_fetched(friend)
     assert fetched == needed
     assert not [name for name in private - {"metrics.csv"} if (folder / name).exists()]

@@ -1,4 +1,4 @@
-"""Plans for machines at home: whether a further site helps, the choice of `auto`, and jobs that can run."""
+"""Plans for machines at home: whether another site helps, the choice of `auto`, and jobs that can run."""
 
 import json
 import math

@@ -231,10 +231,10 @@ class Trainer:
         common = random.Random(f"{job.polls_seed} {step}")
         own = random.Random(f"{job.polls_seed} {step} {self.site.name}")
         polls = {
-            "log": partial(membership.gather, "log", step, {"loss": 1.0}),
-            "mean": partial(membership.gather, "mean", step, {"loss": 1.0}),
-            "skip": partial(membership.is_unanimous, "skip", step),
-            "pass": partial(membership.has_longer_pass, self.steps, step),
+            "log": partial(membership.board.gather, "log", step, {"loss": 1.0}),
+            "mean": partial(membership.board.gather, "mean", step, {"loss": 1.0}),
+            "skip": partial(membership.board.is_unanimous, "skip", step),
+            "pass": partial(membership.board.has_longer_pass, self.steps, step),
         }
         kinds = [kind for kind in polls if common.random() < 0.25 and own.random() < 0.6]
         for kind in own.sample(kinds, len(kinds)):
@@ -242,7 +242,7 @@ class Trainer:
             polls[kind]()
             self.polls_since = None
             job.faults[f"polls for a {kind}"] += 1
-        membership.end_pass(self.steps, step)
+        membership.board.end_pass(self.steps, step)
 
     def _hang_if_due(self):
         if self.must_hang and self.has_stepped:

@@ -331,7 +331,8 @@ def fit(
         keep: Which weights the model ends with: "last", or "best" for those with the lowest validation loss.
         validation_fraction: Fraction of the training set that is held out for `patience` and `keep="best"`.
             Default: 0.1.
-        test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set.
+        test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set. With 0, all
+            examples train, and the test scores are theirs.
         scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance), "robust" (like
             "standard", but corrects the columns of a table for skew and outliers) or "auto". For a
             module that you pass, "auto" leaves the features unchanged, except that pixel values and other large

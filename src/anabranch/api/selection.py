@@ -122,7 +122,7 @@ def load_other_split(
         data,
         seed=config.training.seed,
         rules=config.run.rules if preparation and preparation.table else UNTYPED_RULES,
-        test_fraction=test_fraction,
+        test_fraction=test_fraction or None,
         header=config.data.header if format_suffix(Path(data)) == format_suffix(Path(config.data.data)) else None,
         names=preparation.class_names if preparation and preparation.class_names else None,
         columns=preparation.columns if preparation else (),

@@ -23,6 +23,10 @@ COMMAND may be any that `anabranch host` takes. Its own loop computes a few batc
 before it saves anything. The exit code is 1 if the result would differ, and that of COMMAND if it fails.
 """
 
+_HINTS = dict.fromkeys(("--ping", "--rtt"), "Pass half of the ping to --latency, such as 20ms for a ping of 40 ms.")
+_HINTS |= dict.fromkeys(
+    ("--machines", "--sites", "--try-sites"), "Remove it. The answer has rows for two and for four machines."
+)
 _LOCAL = Link(0.0005, 1e9 / 8)
 _HOME = Link(0.05, 20e6 / 8)
 _WORTHWHILE = 1.1
@@ -50,7 +54,7 @@ class CheckOptions:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch check` with the command-line `arguments`, and return the exit code."""
-    options, command = parse_launcher(CheckOptions, arguments, "anabranch check", DESCRIPTION)
+    options, command = parse_launcher(CheckOptions, arguments, "anabranch check", DESCRIPTION, _HINTS)
     links = _choose_links(options)
     check_command(command, "anabranch check")
     try:
@@ -128,7 +132,7 @@ def _describe_gain(row: dict[str, Any]) -> str:
     if row["speedup"] < _WORTHWHILE:
         return f"A second machine would not end it sooner on {link}."
     steps = "" if row["steps"] == "exact" else f", with {row['steps']} steps"
-    return f"Two machines would end it {row['speedup']:.1f} times as soon on {link}{steps}."
+    return f"Two machines would be {row['speedup']:.1f} times as fast on {link}{steps}."
 
 
 def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[str]:

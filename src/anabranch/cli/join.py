@@ -1,4 +1,4 @@
-"""`anabranch join`: train as a further site of a job, with a command of the user or with `train`."""
+"""`anabranch join`: train as another site of a job, with a command of the user or with `train`."""
 
 import shutil
 from collections.abc import Sequence

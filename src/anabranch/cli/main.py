@@ -59,6 +59,10 @@ RERUN_HINT = "Stopped immediately. Finished runs are kept. To resume, run the sa
 DATA_COMMANDS = ("train", "simulate", "compare")  # They take a dataset as a positional argument.
 CURRENT_TYRO_COMMANDS = ("plan",)  # Their options use annotations that tyro 0.8 lacks.
 SELF_RESUMING_COMMANDS = ("simulate", "compare", "reproduce")
+_COMMAND_HINTS = dict.fromkeys(
+    ("stop", "pause", "cancel", "kill"),
+    "Press Ctrl-C in the job's terminal. It saves, and the same command resumes it.",
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -135,6 +139,8 @@ def _run_command(arguments: list[str]) -> int:
     name, *rest = arguments
     if name.startswith("-") and (later := next((word for word in rest if word in COMMANDS), None)):
         raise UsageError(f"Options follow their command. Begin with `anabranch {later}`, and put {name} after that.")
+    if name in _COMMAND_HINTS:
+        raise UsageError(f"Unknown command '{name}'. {_COMMAND_HINTS[name]}")
     if name not in COMMANDS:
         raise unknown_name("command", name, COMMANDS)
     flags = split_command(rest)[0] if has_command(name, rest) else rest

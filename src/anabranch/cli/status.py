@@ -73,7 +73,10 @@ def main(arguments: Sequence[str]) -> int:
         options = dataclasses.replace(options, token_file=_choose_token_file(running or sites))
     address = options.address or find_token_address(token_file=options.token_file)
     if address is None:
-        raise UsageError("`anabranch status` needs ADDRESS, or a token that has one. Run `anabranch status -h`.")
+        raise UsageError(
+            "This folder has no job, so `anabranch status` needs ADDRESS, or a token that has one. Run it where "
+            "`host` or `join` was started, or see `anabranch status -h`."
+        )
     relay = find_relay(address, token_file=options.token_file)
     return _print_status(_fetch_from_relay(relay) if relay else _fetch_from_store(address), options)
 

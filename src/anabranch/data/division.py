@@ -14,7 +14,7 @@ from anabranch.data.dataset import Dataset, check_split
 from anabranch.data.examples import Examples, IdType, join_features
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.preparation import Preparation
+from anabranch.data.preparation import NO_TEST_SET, Preparation
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
@@ -333,7 +333,8 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
     counts = f"{len(division.train):,} training"
     if division.unlabeled:
         counts += f", {len(division.unlabeled):,} unlabeled"
-    return f"{counts} and {len(held_out):,} {held_out_name} examples, {contents}; {targets}"
+    count = "no" if NO_TEST_SET in division.notes and division.validation is None else f"{len(held_out):,}"
+    return f"{counts} and {count} {held_out_name} examples, {contents}; {targets}"
 
 
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
@@ -374,7 +375,7 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
         if 0 < config.subsample < 1 and len(unlabeled) > 1:
             unlabeled = split(unlabeled, config.seed, config.subsample, _SAMPLE_STREAM)[1]
         train = _select(train, labeled_rows)
-    if test is None and config.test_fraction is not None:
+    if test is None and config.test_fraction:
         choose = None
         order = None
         if config.behavior.checked_tables and _is_typed_table(parts):
@@ -383,12 +384,15 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
             choose = partial(holdout.choose_test_rows, train, parts.columns)
             if config.behavior.content_order:
                 order = holdout.order_by_content(train, parts.categories or {}, config.seed)
-                if parts.table and train.labels is not None and config.test_fraction:
+                if parts.table and train.labels is not None:
                     holdout.warn_of_times(parts.table)
         train, test = split(train, config.seed, config.test_fraction, choose=choose, order=order)
     train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
+    if test is None and config.test_fraction == 0:
+        test = train
+        parts = replace(parts, notes=(*parts.notes, NO_TEST_SET))
     class_names = parts.class_names or integer_class_names(0, classes)
     splits = replace(parts, train=train, test=test, validation=validation, unlabeled=unlabeled)
     return replace(splits, name=name, classes=classes, class_names=class_names)
@@ -530,7 +534,7 @@ def split(
     """
     held_out_name = "test" if stream == _SPLIT_STREAM else "validation"
     if not 0 < fraction < 1:
-        raise UsageError(f"The {held_out_name} fraction must be above 0 and below 1, got {fraction}.")
+        raise UsageError(f"The {held_out_name} fraction must be at least 0 and below 1, got {fraction}.")
     n = len(examples)
     if n < 2:
         raise DataError(

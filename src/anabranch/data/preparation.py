@@ -35,6 +35,9 @@ _TWO_VALUES_FORMAT = 10
 _UNLABELED_FORMAT = 9
 _PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, _TEXT_FORMAT, _TOKEN_FORMAT, _NOTATION_FORMAT = range(2, 9)
 
+NO_TEST_SET = "No test set is held out, so the test scores are those of training examples. New data will score worse."
+"""The note of data whose test fraction is 0."""
+
 
 @dataclass(frozen=True)
 class TextReading:

@@ -3,7 +3,7 @@
     host.py, join.py   the two commands, once their options are parsed
     check.py           the trial run of a command, whose other half is `integrations/checking`
     sending.py         the files that `host` offers
-    fetching.py        a further site's decision on that offer, with download.py and libraries.py
+    fetching.py        another site's decision on that offer, with download.py and libraries.py
     folder.py          the hidden folder with the jobs, keys and logs
     coordinator.py     the coordinator of `host`, and its addresses
     command.py         one running command and its tree of processes

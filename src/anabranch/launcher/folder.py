@@ -2,7 +2,7 @@
 
 .anabranch/job-N/job.json           the command of `host`, its options and how far it has come
 .anabranch/job-N/keys/              the coordinator's keys
-.anabranch/job-N/offer.json         the command and the files that further sites get
+.anabranch/job-N/offer.json         the command and the files that other sites get
 .anabranch/job-N/kept/              the first content of offered files that the job rewrites
 .anabranch/job-N/coordinator.log
 .anabranch/job-N/invited/NAME.token the tokens that `host` prints
@@ -53,16 +53,16 @@ class JobRecord:
         strategy: The value of --strategy.
         split_batches: Whether the job divides its batches.
         run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
-        sends_nothing: Whether further sites get only the command.
+        sends_nothing: Whether other sites get only the command.
         measurements: The text of what the job's check has measured, if it had one.
         seed: The seed of the global generators at all its sites, if it began with split batches in 0.8 or later.
         hash_seed: Their PYTHONHASHSEED in that case.
-        variables: The names of the environment variables that further sites get.
+        variables: The names of the environment variables that other sites get.
         round: The last round that its coordinator has seen.
         step: The step of that round.
         sites: The names of the sites that have trained.
         saved: The step of each site's last checkpoint, as far as it has told.
-        site_name: The name of the host's site, which stays that of a further site after --take-over.
+        site_name: The name of the host's site, which stays a friend's after --take-over.
         site_folder: In that case, the absolute path of the folder that this site has had.
     """
 
@@ -94,7 +94,7 @@ class JobRecord:
 
 
 class SiteRun(NamedTuple):
-    """The `command` of a further site, its working `folder` as seen from that of `join`, and the host's `offer`."""
+    """The `command` of another site, its working `folder` as seen from that of `join`, and the host's `offer`."""
 
     command: list[str]
     folder: str
@@ -153,7 +153,7 @@ class SiteFolder:
         return _is_held(self.path / "lock")
 
     def read_run(self) -> SiteRun | None:
-        """Return what a further site has last run, unless its job has finished."""
+        """Return what another site has last run, unless its job has finished."""
         with suppress(OSError, ValueError, UsageError):
             match json.loads((self.path / "run.json").read_bytes()):
                 case {"format": 1, "command": list(command), "folder": str(folder), "offer": str() | None as offer}:
@@ -170,7 +170,7 @@ class SiteFolder:
         return saved.step if saved else None
 
     def has_state(self) -> bool:
-        """Return whether this is a further site that has saved an unfinished job."""
+        """Return whether this is a friend's site that has saved an unfinished job."""
         step = self.read_saved_step()
         has_run = any(path.exists() for path in self.describe("").list_checkpoints())
         return bool(self.read_run() and (has_run if step is None else step))
@@ -195,7 +195,7 @@ class SiteFolder:
         with locking(self.path / "lock") as is_locked:
             if not is_locked:
                 raise UsageError(
-                    "This site is already running in this folder. Stop it first. A further site needs a token of its "
+                    "This site is already running in this folder. Stop it first. Each site needs a token of its "
                     "own, which `anabranch invite NAME` prints at the host."
                 )
             yield
@@ -233,7 +233,7 @@ class JobFolder:
         return (self.path / "kept").resolve()
 
     def read_shared(self) -> SharedFiles | None:
-        """Return what its coordinator offers to further sites, if anything."""
+        """Return what its coordinator offers to other sites, if anything."""
         with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
             return _parse_shared((self.path / "offer.json").read_bytes(), Path.cwd().resolve(), self.kept)
         return None

@@ -1,4 +1,4 @@
-"""What a further site's launcher asks of the host: the job's seeds, and whether the job is still the same."""
+"""What another site's launcher asks of the host: the job's seeds, and whether the job is still the same."""
 
 import asyncio
 import signal

@@ -32,7 +32,7 @@ from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.matching import describe_mismatch
 from anabranch.launcher.missing import describe_lack
 from anabranch.launcher.offering import change_offer, check_length, check_variables, offer_job
-from anabranch.launcher.resuming import add_progress, await_further_sites, describe_resumption
+from anabranch.launcher.resuming import add_progress, await_other_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.succession import check_no_stranded_site, take_over
 from anabranch.launcher.verdict import describe_result, find_step_kind
@@ -64,7 +64,7 @@ class HostOptions(SiteOptions):
     try_sites: int | None = plain_option("N")
     """Try the job with N sites on this machine, which share its cores. Other machines cannot join."""
     invite: int | None = plain_option("N")
-    """Number of tokens to print, one for each further site. Default: 1, or what --start-sites needs."""
+    """Number of tokens to print, one for each machine that joins. Default: 1, or what --start-sites needs."""
     start_sites: int | None = plain_option("N")
     """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
     address: str | None = plain_option("HOST:PORT")
@@ -265,7 +265,7 @@ class _Host:
         self._signals = Signals()
         self._command: Command | None = None  # while it runs, and this process keeps the job's record
         self._trials: dict[str, Command] = {}
-        self._trial_code = 0  # of a further site on this machine that has failed before the job began
+        self._trial_code = 0  # of another site on this machine that has failed before the job began
         self._local_address = ""
         self._written_at = 0.0
         self._own = SiteFolder(Path(record.site_folder)) if record.site_folder else folder.get_site()
@@ -290,7 +290,7 @@ class _Host:
             self._save()
         with self._signals.forwarding():
             if self._coordinator and saved is not None and not self._options.try_sites:
-                await_further_sites(self._record, saved, self._coordinator.reports.visits, self._follow_unless_stopped)
+                await_other_sites(self._record, saved, self._coordinator.reports.visits, self._follow_unless_stopped)
             code = 128 + self._signals.received[0] if self._signals.received else self._run_sites()
             lock.close()
             self._serve_others()
@@ -304,7 +304,7 @@ class _Host:
     def _begin_sites(self) -> None:
         """Let none of the job's sites on this machine resume what another command has saved."""
         rule: OutputRule = "continue" if repeats_command(self._folder, self._record.command) else "extend"
-        names = [HOST, *self._name_further_sites((self._options.try_sites or 1) - 1)]
+        names = [HOST, *self._name_other_sites((self._options.try_sites or 1) - 1)]
         for site in {*self._folder.list_sites(), *map(self._folder.get_site, names)}:
             site.forget_job("set aside" if self._options.new else rule)
 
@@ -312,7 +312,7 @@ class _Host:
         """Run the command at the sites of this machine, and return the launcher's exit code."""
         command = self._start_site(HOST)
         self._command = command
-        for name in self._name_further_sites((self._options.try_sites or 1) - 1):
+        for name in self._name_other_sites((self._options.try_sites or 1) - 1):
             self._trials[name] = self._start_site(name)
         while (code := command.poll()) is None:
             self._follow()
@@ -334,7 +334,7 @@ class _Host:
                 self._own.forget_job()
         return code
 
-    def _name_further_sites(self, count: int) -> list[str]:
+    def _name_other_sites(self, count: int) -> list[str]:
         names = (f"site{number}" for number in itertools.count(2))
         return list(itertools.islice((name for name in names if name != self._record.site_name), count))
 
@@ -353,7 +353,7 @@ class _Host:
             find_local_address(self._record) if self._record.listen else normalize_relay_address(invited)
         )
         self._save(**({"listen": None} if options.try_sites and not has_fixed_port else {}))
-        for name in [HOST, *self._name_further_sites((options.try_sites or 1) - 1)]:
+        for name in [HOST, *self._name_other_sites((options.try_sites or 1) - 1)]:
             holder = self._record.site_name if name == HOST else name
             if not coordinator.issue_token(holder, self._local_address, self._folder.get_site(name).token_file):
                 raise UsageError(f"The token of the site {name} has been revoked. Start another job with --new.")
@@ -361,7 +361,7 @@ class _Host:
             self._describe_trial(options.try_sites)
             return
         count = max(1, (options.start_sites or 1) - 1) if options.invite is None else options.invite
-        for name in self._name_further_sites(count):
+        for name in self._name_other_sites(count):
             if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
                 say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
                 print_line(f"  anabranch join {token.reveal()}")
@@ -393,7 +393,7 @@ class _Host:
             return
         say(
             f"Trying {sites} sites on this machine, with {format_count(_share_cores(sites), 'core')} each. Other "
-            f"machines cannot join. The further sites write to logs such as {self._get_log('site2')}. A Trainer, "
+            f"machines cannot join. The other sites write to logs such as {self._get_log('site2')}. A Trainer, "
             "Lightning and `anabranch train` get output folders that end in the site's name. All sites share any "
             "other file that the command writes."
         )
@@ -462,7 +462,7 @@ class _Host:
         }
 
     def _collect_trials(self, first: Command) -> None:
-        """Report each further site of --try-sites that fails, and stop a `first` that would wait for it in vain."""
+        """Report each added site of --try-sites that fails, and stop a `first` that would wait for it in vain."""
         for name, trial in list(self._trials.items()):
             if (code := trial.poll()) is None:
                 continue
@@ -478,7 +478,7 @@ class _Host:
                 first.send_signal(signal.SIGTERM)
 
     def _end_trials(self, first: Command, *, has_failed: bool) -> None:
-        """Wait for the further sites of --try-sites. Stop those that have no job to finish."""
+        """Wait for the other sites of --try-sites. Stop those that have no job to finish."""
         for trial in self._trials.values():
             if not trial.is_stopping and (has_failed or not trial.has_joined):
                 trial.send_signal(signal.SIGTERM)

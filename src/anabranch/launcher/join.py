@@ -1,4 +1,4 @@
-"""`join TOKEN`: run the user's command or the host's as a further site of a job."""
+"""`join TOKEN`: run the user's command or the host's as another site of a job."""
 
 import asyncio
 import os

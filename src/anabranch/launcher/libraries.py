@@ -1,4 +1,4 @@
-"""The releases of the training libraries, which a further site compares with its host's. Nothing is installed."""
+"""The releases of the training libraries, which another site compares with its host's. Nothing is installed."""
 
 import sys
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""The test that a further site's copy of a program computes what the host's does, and what both are told of it."""
+"""The test that another site's copy of a program computes what the host's does, and what both are told of it."""
 
 import asyncio
 import hashlib

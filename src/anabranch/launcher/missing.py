@@ -1,4 +1,4 @@
-"""The news that a further site lacks a file of its job, as it tells the host, and as the host shows it."""
+"""The news that another site lacks a file of its job, as it tells the host, and as the host shows it."""
 
 import asyncio
 from collections.abc import Sequence

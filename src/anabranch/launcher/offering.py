@@ -1,4 +1,4 @@
-"""The offer of `host` to further sites. A job has one version of it, which changes only if the host says so."""
+"""The offer of `host` to other sites. A job has one version of it, which changes only if the host says so."""
 
 import os
 import shutil
@@ -64,7 +64,7 @@ def offer_job(
         CheckFailed: A changed program has failed in that check.
     """
     if record.sends_nothing and _is_too_long(record.command):
-        say("The command is too long to be sent, so each further site must name its own after its token.")
+        say("The command is too long to be sent, so the other sites must name their own after their tokens.")
         return
     earlier = folder.read_shared() if record.state == "begun" else None
     old = earlier.offer if earlier else Offer(())
@@ -105,7 +105,7 @@ def offer_job(
 
 
 def check_length(command: Sequence[str]) -> None:
-    """Raise a `UsageError` if no further site would accept `command`."""
+    """Raise a `UsageError` if no other site would accept `command`."""
     if _is_too_long(command):
         raise UsageError(
             f"The command is too long for the other sites, which accept {MAX_COMMAND_CHARACTERS:,} characters. Name a "
@@ -160,9 +160,9 @@ def _iter_changes(old: Offer, new: Offer, *, has_files: bool) -> Iterator[str]:
 
 def _describe(offer: Offer) -> None:
     if offer.variables:
-        say(f"Further sites get the values of these variables: {', '.join(offer.variables)}")
+        say(f"Other sites get the values of these variables: {', '.join(offer.variables)}")
     if not offer.files:
-        say("Further sites get the command, but no files.")
+        say("Other sites get the command, but no files.")
         return
-    say("Further sites get the command and these files. --send PATH adds one, and --withdraw PATH takes one back.")
+    say("Other sites get the command and these files. --send PATH adds one, and --withdraw PATH takes one back.")
     print(*format_files(offer.files, offer.folders), sep="\n", file=sys.stderr)

@@ -36,7 +36,7 @@ def describe_resumption(record: JobRecord, own: int | None) -> str:
     return f"{reached} This site " + (f"resumes from step {own:,}." if own else "has no checkpoint.")
 
 
-def await_further_sites(
+def await_other_sites(
     record: JobRecord, own: int, visits: dict[str, Visit], follow: Callable[[], Mapping[str, Any] | None]
 ) -> None:
     """Let any site with a later state than this one's `own` step restore the job, or say what is lost.

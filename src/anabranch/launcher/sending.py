@@ -1,4 +1,4 @@
-"""The choice of the files that `host` offers to further sites, and the list that it prints of them."""
+"""The choice of the files that `host` offers to other sites, and the list that it prints of them."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`host --take-over`: a further site continues a job whose host is gone, from its own checkpoint."""
+"""`host --take-over`: another site continues a job whose host is gone, from its own checkpoint."""
 
 import os
 from dataclasses import replace
@@ -21,7 +21,7 @@ def advise_take_over(site: SiteFolder) -> None:
 
 
 def check_no_stranded_site() -> None:
-    """Raise a `UsageError` if a new job would begin where a further site has saved an unfinished one."""
+    """Raise a `UsageError` if a new job would begin where another site has saved an unfinished one."""
     for site in filter(SiteFolder.has_state, SiteFolder.list_joined()):
         advise_take_over(site)
         raise UsageError("This folder has an unfinished job of another host. Continue that, or pass --new.")

@@ -58,7 +58,7 @@ def list_command_blocks(row: PlanRow | None) -> dict[str, list[str]]:
 
 
 def list_join_blocks(row: PlanRow | None) -> dict[str, list[str]]:
-    """Return the further sites' commands of `join`, like `list_command_blocks`."""
+    """Return the other sites' commands of `join`, like `list_command_blocks`."""
     blocks = {}
     for site, command in enumerate(row.join_commands if row else (), 1):
         condition = "" if " --join " in command else " with an https:// coordinator,"

@@ -3,6 +3,7 @@
 A site is a group of processes that trains one copy of the model. Training code uses `Membership` in `member.py`, and
 imports only the names below. docs/reference/protocol.md describes the protocol, and says where each part lives.
 
+    board.py      a site's polls, and the facts that it publishes
     definition.py what the job trains and how, which every site adopts
     log/          the events and the heartbeats, and the state of the job that follows from them
     protocol/     one process's decisions in admission, rounds, state transfer and eviction

@@ -1,17 +1,17 @@
 """The calls with which a site (a group of processes with one model copy) joins a job and synchronizes with others.
 
-`Membership` is the only interface for training code. Its methods are collective over the site's processes, except those
-that only report something.
+Training code uses only `Membership` and its `board`. Their methods are collective over the site's processes, except
+those that only report something.
 """
 
 import hashlib
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from torch import Tensor
 from torch.distributed import PrefixStore
@@ -22,6 +22,7 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.comm.torch.world import TorchSession
 from anabranch.errors import UsageError
+from anabranch.sites.board import JobBoard
 from anabranch.sites.definition import SPLIT_BATCHES, parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import NO_MEMORY
@@ -40,7 +41,6 @@ from anabranch.sites.processes import SiteProcesses
 from anabranch.sites.protocol.exchange import EarlyExchange
 from anabranch.sites.protocol.layout import Layout
 from anabranch.sites.protocol.mesh import Mesh
-from anabranch.sites.protocol.polling import Answers
 from anabranch.sites.protocol.rounds import Committed, Proposal, RoundProtocol
 from anabranch.sites.protocol.state_transfer import Received
 from anabranch.sites.protocol.transfer import Replay, State
@@ -154,6 +154,7 @@ class Membership:
         last: The last round that the site has applied.
         attached: The rows [sites, n] of that round's attachments, by name.
         waited: Seconds that training has waited for other sites.
+        board: What the site publishes to the others beside its rounds, and its polls.
         progress: The meter through which training shows its loss and speed to those who watch the job.
         gain: The meter of the time that the sites save, if they divide each batch.
         activity: The watch that tells a stall of training from an evaluation or the like.
@@ -201,6 +202,7 @@ class Membership:
         self._has_entered = False
         self._stop_seconds = _STOP_SECONDS
         self._system = settings.system
+        self.board = JobBoard(self.protocol, processes, self, self._ask_in_first_process)
 
     @property
     def members(self) -> list[str]:
@@ -331,10 +333,6 @@ class Membership:
     def report_replays(self, *, are_slow: bool) -> None:
         """Note whether the site must run a step for each round that it follows, so that the members have to wait."""
         self.protocol.transfer.replays_slowly = are_slow
-
-    def report_task(self, name: str) -> None:
-        """Show which of the job's several tasks the site trains."""
-        self.protocol.client.update_status(task=name)
 
     def end_task(self) -> None:
         """Note that the next rounds end a task that another follows, so they may differ from those before."""
@@ -580,116 +578,10 @@ class Membership:
         start()
         return True
 
-    def gather(self, kind: str, step: int, values: Mapping[str, float], *, is_binding: bool = False) -> Answers:
-        """Return the `values` of the first processes of all sites that call this for that `kind` at `step`."""
-        return dict(
-            self._ask_in_first_process(partial(self.protocol.polling.gather, kind, step, values, is_binding=is_binding))
-        )
-
-    def is_unanimous(self, kind: str, step: int, *, is_insistent: bool = True) -> bool:
-        """Return whether all sites of the last round call this for that `kind` before they go past `step`.
-
-        `is_insistent` is that of `Polling.gather`.
-        """
-        sites = set(map(get_name, self.last.weights)) if self.last else set()
-        if self.is_following or len(sites) < 2:
-            return True
-        ask = partial(self.protocol.polling.gather, kind, step, {"": 0}, is_insistent=is_insistent)
-        return sites <= set(self._ask_in_first_process(ask))
-
-    def end_pass(self, turn: int, step: int) -> None:
-        """Publish that the site's loop has ended the pass with the number `turn` at `step`."""
-        self.protocol.polling.end_pass(turn, step)
-
-    def has_longer_pass(self, turn: int, step: int) -> bool:
-        """Call `end_pass`, and return whether another member takes a later step in that pass."""
-        if self.is_following or self.has_left:
-            return False
-        return bool(self._ask_in_first_process(partial(self.protocol.polling.has_longer_pass, turn, step)))
-
-    def get_max_share(self, site: str) -> float:
-        """Return the largest part of a batch that the site with that ID takes, or 0 if it has named none."""
-        client = self.protocol.client
-        status = client.status if site == self.settings.site else client.get_heartbeat(site).status
-        return status.max_share or 0.0
-
-    def gather_results(self, values: Mapping[str, float], seconds: float) -> Answers:
-        """Return the test results of the sites that answer within some `seconds`. Only the first process calls this."""
-        step = max(self.last.step if self.last else 0, self.protocol.client.status.step or 0)
-        return self.protocol.polling.gather("test", step, values, seconds)
-
     def exchange_after_end(self, exchange: Callable[[Mesh], T]) -> T | None:
         """Return the result of `exchange` between all sites that have closed the job, or None if a link fails."""
         result: T | None = self._await(partial(self.protocol.exchange_after_end, exchange))
         return None if self.processes.any(result is None) else result
-
-    def report_generators(self, hashes: list[str], seeds: list[str] | None = None) -> None:
-        """Publish the `hashes` of the site's random number generators, and any `seeds` of its job, before it enters."""
-        self.protocol.client.update_status(generators=hashes, seeds=seeds)
-
-    def list_older_generators(self) -> set[str]:
-        """Return the hashes that the older members have published, or if this site is none, all other sites."""
-        job = self.job or Job()
-        site = self.settings.site
-        others = [each for each in job.roster if get_name(each) != self.name]
-        older = job.members[: job.members.index(site)] if site in job.members else others
-        return {x for each in older for x in self.protocol.client.get_heartbeat(each).status.generators or ()}
-
-    def agree_on_length(self) -> tuple[int, int]:
-        """Return the steps of the job and of an epoch, as `Polling.agree_on_length` does."""
-        steps, epoch_steps = self._ask_in_first_process(self.protocol.polling.agree_on_length)
-        return steps, epoch_steps
-
-    def agree_on_recipe(self, own: list[int], *, is_settled: bool) -> list[Any]:
-        """Return the recipe of a loop's job, as `Polling.agree_on_recipe` does."""
-        ask = partial(self.protocol.polling.agree_on_recipe, own, is_settled=is_settled)
-        return list(self._ask_in_first_process(ask))
-
-    def become_writer(self) -> None:
-        """Let the other sites wait for this one's notes."""
-        self.protocol.client.update_status(writes_notes=True)
-
-    def agree_on_note(self, topic: str, own: str) -> str:
-        """Return the job's note on `topic`, as `Polling.agree_on_note` does."""
-        return str(self._ask_in_first_process(partial(self.protocol.polling.agree_on_note, topic, own)))
-
-    def post_note(self, topic: str, text: str) -> None:
-        """Call `Polling.post_note` in the first process."""
-        if self.processes.rank == 0:
-            self.protocol.polling.post_note(topic, text)
-
-    def list_notes(self) -> dict[str, str]:
-        """Return the job's notes by their topics. Collective."""
-        notes = {topic: note.text for topic, note in (self.job or Job()).notes.items()}
-        return dict(json.loads(self.processes.broadcast_text(json.dumps(notes)))) if self.processes.size > 1 else notes
-
-    def publish_measurements(self, text: str) -> None:
-        """Publish the `text` of what this site knows of its loop."""
-        if self.processes.rank == 0:
-            self.protocol.client.update_status(measurements=text)
-
-    def list_measurements(self) -> list[str]:
-        """Return the texts that the members have published, beginning with the oldest. Collective."""
-        members = (self.job or Job()).members if self.processes.rank == 0 else ()
-        texts = [self.protocol.client.get_heartbeat(site).status.measurements for site in members]
-        return list(json.loads(self.processes.broadcast_text(json.dumps([text for text in texts if text]))))
-
-    def exchange_data_marks(self, marks: Sequence[float]) -> dict[str, list[float]]:
-        """Publish the `marks` of the site's data, and return those of the other members by their names."""
-        client = self.protocol.client
-        if client.status.data_marks != list(marks):
-            client.update_status(data_marks=list(marks))
-        others = [site for site in (self.job or Job()).members if get_name(site) != self.name]
-        return {get_name(site): x for site in others if (x := client.get_heartbeat(site).status.data_marks)}
-
-    def report_examples(self, count: int) -> None:
-        """Publish the size of the site's training data."""
-        self.protocol.client.update_status(examples=count)
-
-    def list_other_examples(self) -> set[int | None]:
-        """Return the sizes that the other sites of the last round have published."""
-        others = self.last.arrivals.keys() - {self.settings.site} if self.last else ()
-        return {self.protocol.client.get_heartbeat(site).status.examples for site in others}
 
     def _ask_in_first_process(self, ask: Callable[[], object]) -> Any:
         began = self._system.now()
@@ -746,6 +638,14 @@ class Membership:
     def join_copies(self, x: Tensor) -> None:  # deprecated
         """Call `SiteProcesses.join_copies`."""
         self.processes.join_copies(x)
+
+    if not TYPE_CHECKING:  # The type checker should still find misspelled names.
+
+        def __getattr__(self, name: str) -> Any:  # deprecated
+            """Find the methods that are now those of `board`."""
+            if name.startswith("_") or not hasattr(JobBoard, name):
+                return object.__getattribute__(self, name)
+            return getattr(self.board, name)
 
     def _find_replay(self) -> Replay | None:
         """Return the next round that this site must apply to catch up with the job, or None if it follows none."""

@@ -369,7 +369,7 @@ class ModelPhases(ResolvedPhases):
             share.parts = phase.plan.finding.parts
             share.warning = phase.plan.finding.warning if self._replica.team.rank == 0 else ""
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
-        if self._site and splits:  # Otherwise it is said once the first further site has decided.
+        if self._site and splits:  # Otherwise it is said once the second site has decided.
             log_wrapped(describe_splitting(phase.batch) + limit)
         return replace(phase, plan=replace(phase.plan, accumulate=share.count_microbatches())), share
 

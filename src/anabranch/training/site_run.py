@@ -241,7 +241,7 @@ class SiteRun:
         membership = self._membership or self._connect(task)
         earlier = (membership.link_usage, membership.waited)
         if len(self._phases) > 1:
-            membership.report_task(name)
+            membership.board.report_task(name)
         with ExitStack() as undo:
             self._steps.batch = task.shard.batch_size
             loop = _PhaseLoop(self._find_place(number), start, has_gradients=not isinstance(self._model, DBN))
@@ -407,7 +407,7 @@ class SiteRun:
         if not (membership and membership.last and len(membership.last.weights) > 1):
             return self._describe_doubt()
         local_results = {WEIGHT: len(self.run.dataset.test)} | {name: x for name, x in results.items() if x is not None}
-        answers = membership.gather_results(local_results, _RESULT_SECONDS + _SLOWER * seconds)
+        answers = membership.board.gather_results(local_results, _RESULT_SECONDS + _SLOWER * seconds)
         finite = {site: {name: x for name, x in each.items() if math.isfinite(x)} for site, each in answers.items()}
         means = {name: x for name, x in average_answers(finite.values()).items() if math.isfinite(x)}
         by_site = {site: {"examples": int(each.pop(WEIGHT, 0))} | each for site, each in finite.items()}
@@ -534,7 +534,7 @@ class SiteRun:
             )
 
     def _note_decision(self, entry: Record) -> None:
-        """Say and store what the first further site has decided, if this site had left the use of its batch open."""
+        """Say and store what the second site has decided, if this site had left the use of its batch open."""
         splits = SPLIT_BATCHES in entry
         is_open = get_job_value(self.run.config, SPLIT_BATCHES) is None and not self._knows_decision
         if not (is_open and (splits or len(entry.get("members", ())) > 1)):

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from anabranch import __version__
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.data import Preparation
+from anabranch.data.preparation import NO_TEST_SET
 from anabranch.errors import CheckpointError
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors, state_tensors
@@ -118,6 +119,8 @@ def write_results(
     }
     if metrics:
         summary["metrics"] = metrics
+    if preparation and NO_TEST_SET in preparation.notes and config.evaluation_split == "test":
+        summary[SCORE_DOUBT] = NO_TEST_SET
     if folder:
         folder.write_summary(summary)
     return summary

@@ -162,19 +162,21 @@ def plain_option(metavar: str, default: Any = None) -> Any:
     return dataclasses.field(default=default, metadata={"metavar": metavar})
 
 
-def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, description: str) -> T:
+def parse_plain_options(
+    kind: type[T], arguments: Sequence[str], command: str, description: str, hints: Mapping[str, str] | None = None
+) -> T:
     """Do what `parse_options` does for a dataclass of texts, integers and switches, none of which is positional.
 
     A tuple of texts takes one from each use of its option.
     """
     fields = dataclasses.fields(kind)  # type: ignore[arg-type]
-    hints = get_type_hints(kind)
-    repeated = {name for name, hint in hints.items() if hint == tuple[str, ...] | None}
+    types = get_type_hints(kind)
+    repeated = {name for name, hint in types.items() if hint == tuple[str, ...] | None}
     options = [
         CommandOption(
             (field.name,),
             field.name.replace("_", "-"),
-            (str,) if field.name in repeated else split_type(hints[field.name]),
+            (str,) if field.name in repeated else split_type(types[field.name]),
             field.default,
             next(base for base in kind.__mro__ if field.name in inspect.get_annotations(base)),
             _PlainSettings(field.metadata.get("metavar")),
@@ -187,7 +189,7 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
     options.sort(key=lambda option: option.owner is not kind)  # The help begins with the command's own.
     if "--help" in arguments:
         raise HelpRequest(options, description, None)
-    check_positionals(arguments, options, command)
+    check_positionals(arguments, options, command, hints=hints)
     by_flag = {f"--{option.name}": option for option in options}
     values: dict[str, Any] = {}
     words = list(arguments)
@@ -209,10 +211,14 @@ def parse_plain_options(kind: type[T], arguments: Sequence[str], command: str, d
 
 
 def check_positionals(
-    arguments: Sequence[str], options: Sequence[CommandOption], command: str, main_flag: str = ""
+    arguments: Sequence[str],
+    options: Sequence[CommandOption],
+    command: str,
+    main_flag: str = "",
+    hints: Mapping[str, str] | None = None,
 ) -> None:
     """Call `check_arguments`, and reject positional words that are missing or too many."""
-    words = check_arguments(arguments, options, command)
+    words = check_arguments(arguments, options, command, hints)
     positionals = [option for option in options if option.is_positional]
     if not any(get_origin(option.members[0]) is tuple for option in positionals):  # a tuple takes any number of words
         if len(words) > len(positionals):
@@ -259,7 +265,7 @@ def check_arguments(
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
             if not closest and previous == "--strategy":
                 advice += f' If it belongs to the strategy, quote both, as in --strategy "NAME {typed} VALUE".'
-            kind = ArgumentError if closest else ForeignOption
+            kind = ArgumentError if closest or flag in (hints or {}) else ForeignOption
             raise kind(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
         has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in SWITCH_VALUES)
         is_bare = known[flag].is_optional_switch and not (has_value and flag == f"--{known[flag].name}")

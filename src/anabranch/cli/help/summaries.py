@@ -6,7 +6,7 @@ A summary has at most 24 lines of 80 columns. `--help` repeats its usage line an
 OVERVIEW = """\
 Train one PyTorch model on machines in several places, and end sooner.
   anabranch host          run your training command, and let other machines join
-  anabranch join          train as a further site of such a job
+  anabranch join          train as another site of such a job
   anabranch check         test on one machine whether a second would help
   anabranch plan          predict whether more machines help, and give commands
   anabranch train         train a model alone, on several workers, or as a site
@@ -109,7 +109,7 @@ All options: anabranch invite --help
 """,
     "join": """\
 usage: anabranch join TOKEN [-- COMMAND | DATA [OPTIONS]]
-Train as a further site of a job that another starts with `host` or `train`.
+Train as one more site of a job that someone starts with `host` or `train`.
 
   TOKEN           a token from `anabranch host` or `invite`, or its file
                   Alone, it fetches the host's command and files.

@@ -60,7 +60,7 @@ def build_sites_section(runs: Sequence[Run], score: str, scores: Mapping[str, fl
         texts.append("Where the recipes differ, the runs have done different work, so compare their scores too.")
     if balance := describe_balance(first.site.membership, "examples"):
         texts.append(f"{balance} That is the site's own estimate, for its rounds with other sites.")
-    headers = ("run", "sites", "compared with", "recipe", "ends sooner by", "time saved", score, f"{score} alone")
+    headers = ("run", "sites", "compared with", "recipe", "speed-up", "time saved", score, f"{score} alone")
     rows = tuple(_make_row(pair, scores) for pair in pairs)
     return Section("sites", "Sites against one alone", tuple(texts), (Table("Gain from the sites", headers, rows),))
 

@@ -1,6 +1,6 @@
 """The steps of a check, in which one loop plays all sites of a job in turn.
 
-Its first steps give the program's fingerprint, which is all that a further site needs. Then it compares six batches
+Its first steps give the program's fingerprint, which is all that another site needs. Then it compares six batches
 with the parts of two unequal sites: the first four of an epoch, the middle one and the last. The fourth is compared at
 weights that have moved. It also times equal machines' shares. One round of that comes early, because a short loop may
 end before the check does.
@@ -146,7 +146,7 @@ class Course:
         self._lag = math.ceil(first.batches / last.batches) - 1  # Its first step has also drawn for later ones.
 
     def _complete_fingerprint(self, data: Fingerprint) -> Steps[None]:
-        """Add a step at the initial weights to the fingerprint of the `data`. A further site's check then ends."""
+        """Add a step at the initial weights to the fingerprint of the `data`. Another site's check then ends."""
         self._doing = "taking the program's fingerprint"
         self.fingerprint = None
         request = Request(0, is_compared=True)

@@ -30,7 +30,7 @@ class JobMeasurements:
         if not self._membership:
             return
         hosted = HostedSite.read() if is_hosted() else None
-        texts = self._membership.list_measurements()
+        texts = self._membership.board.list_measurements()
         if is_resumed:
             texts.append(self._membership.processes.broadcast_text((hosted and hosted.read_note(_NOTE)) or ""))
         candidates = [self.known, *map(Measurements.parse, texts)]
@@ -44,7 +44,7 @@ class JobMeasurements:
 
     def _keep(self, measurements: Measurements) -> None:
         if self._membership and measurements != self.known:
-            self._membership.publish_measurements(measurements.text)
+            self._membership.board.publish_measurements(measurements.text)
         self.known = measurements
 
 
@@ -72,7 +72,7 @@ class JobNotes:
         self.has_restored_torch = False
         self.is_writer = is_first_site and not (sites and sites.membership.processes.rank)
         if sites and is_first_site:
-            sites.membership.become_writer()
+            sites.membership.board.become_writer()
 
     def agree(self, topic: str, label: str, read: Callable[[], str]) -> str:
         """Return the job's text for that `topic` and `label`. If it has none yet, this site offers that of `read`."""
@@ -80,7 +80,7 @@ class JobNotes:
         if (text := self._texts.get(topic, {}).get(label)) is not None:
             return text
         own = read()
-        text = self._membership.agree_on_note(f"{topic}: {label}", own) if self._membership else own
+        text = self._membership.board.agree_on_note(f"{topic}: {label}", own) if self._membership else own
         self._keep(topic, label, text, is_own=text == own)
         return text
 
@@ -88,16 +88,16 @@ class JobNotes:
         """Offer a `text` for which no site waits."""
         self._keep(topic, label, text)
         if self._membership:
-            self._membership.post_note(f"{topic}: {label}", text)
+            self._membership.board.post_note(f"{topic}: {label}", text)
 
     def wait(self, topic: str, label: str) -> None:
         """Wait until the writer has posted such a text, or has reached its next round without one."""
         if self._membership:
-            self._membership.agree_on_note(f"{topic}: {label}", "")
+            self._membership.board.agree_on_note(f"{topic}: {label}", "")
 
     def list_texts(self, topic: str) -> dict[str, str]:
         """Return the texts on `topic` that this site has or that the job offers now, by their labels."""
-        notes = self._membership.list_notes() if self._membership else {}
+        notes = self._membership.board.list_notes() if self._membership else {}
         prefix = f"{topic}: "
         offered = {name.removeprefix(prefix): text for name, text in notes.items() if name.startswith(prefix)}
         return offered | self._texts.get(topic, {})

@@ -65,7 +65,7 @@ class OwnFeed(Feed):
             sites
             and self._advises_split
             and self._examples
-            and sites.membership.list_other_examples() == {self._examples}
+            and sites.membership.board.list_other_examples() == {self._examples}
         ):
             self._advises_split = False
             announce(
@@ -83,4 +83,4 @@ class OwnFeed(Feed):
         if isinstance(batch, int) and batch > 1:
             # Reading an example could change the result of a loop that has not asked for it.
             self._examples = find_length(getattr(loader, "dataset", None))
-            self._sites.membership.report_examples(self._examples)
+            self._sites.membership.board.report_examples(self._examples)

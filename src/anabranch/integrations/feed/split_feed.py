@@ -170,7 +170,9 @@ class SplitFeed(Feed):
         if self.state.any():
             return accumulate if self._get_stored().checksum & TAKES_MICROBATCHES else 1
         membership = self._sites.membership if self._sites else None
-        has_limit = bool(membership and membership.get_max_share(membership.settings.site))  # A whole one may not fit.
+        has_limit = bool(
+            membership and membership.board.get_max_share(membership.settings.site)
+        )  # A whole one may not fit.
         if accumulate == 1 or self.measured.known.counts_batches:
             return 1
         if self._is_new_hosted and not has_limit:
@@ -383,7 +385,7 @@ class SplitFeed(Feed):
             values += list(first)
             is_settled &= is_stored
         if self._sites:
-            values = self._sites.membership.agree_on_recipe(values, is_settled=is_settled)
+            values = self._sites.membership.board.agree_on_recipe(values, is_settled=is_settled)
         size = len(proposal)
         are_counts = all(type(x) is int and 0 <= x < MAX_NUMBER for x in values)
         are_counts &= len(values) in (size, size + len(FirstSite._fields))

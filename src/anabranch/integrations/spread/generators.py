@@ -43,7 +43,7 @@ class SiteGenerators:
         }
         self._published = [hash_text(f"{name} {value}") for name, value in self._hashes.items()]
         self._published.append(hash_text(f"{_TORCH} state {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"))
-        membership.report_generators(self._published, hosted.seed_texts if hosted else None)
+        membership.board.report_generators(self._published, hosted.seed_texts if hosted else None)
 
     def separate(
         self, device: torch.device, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool
@@ -59,7 +59,7 @@ class SiteGenerators:
 
     def _separate(self, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool) -> None:
         membership = self._membership
-        older = membership.list_older_generators()
+        older = membership.board.list_older_generators()
         *flags, has_equal_state = membership.processes.broadcast(*(each in older for each in self._published))
         # Without the launcher's seed, the processes of an unseeded script would have had their own numbers.
         is_unseeded = self._hashes[_TORCH] == self._job_seed

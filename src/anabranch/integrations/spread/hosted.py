@@ -70,7 +70,7 @@ def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> 
 def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: bool) -> Iterator[Arguments]:
     """Yield a script's `strategy` and `options` for `spread`, with the launcher's for those that it has not set.
 
-    A further site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
+    Another site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
     """
     hosted = HostedSite.read()
     passed = {name: value for name, value in options.items() if value is not None}

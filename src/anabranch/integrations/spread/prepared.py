@@ -366,7 +366,7 @@ class Epochs:
         last_step = math.inf if self._setup.split else passes.start + passes.count_most_steps(length)
         while not progress.has_ended and (steps := progress.steps) < last_step:
             with self._setup.guard(is_whole=True):
-                if not sites.membership.has_longer_pass(passes.turn, steps):
+                if not sites.membership.board.has_longer_pass(passes.turn, steps):
                     return
             yield from self._batches.pass_step(self._open(source, 0))
             if progress.steps != steps + 1:
@@ -380,7 +380,7 @@ class Epochs:
         passes = self._passes
         source = self._current
         if sites and source and (source.was_skipped or self._progress.steps > passes.start or self._has_run_out):
-            sites.membership.end_pass(passes.turn, 0 if passes.is_behind else self._progress.steps)
+            sites.membership.board.end_pass(passes.turn, 0 if passes.is_behind else self._progress.steps)
 
     def _leave_pass(self, source: _Source) -> None:
         progress = self._progress

@@ -404,7 +404,7 @@ class LoopProgress:
             return
         from anabranch.utils.hosted_site import HostedSite  # A loop without the launcher loads none of it.
 
-        if sites.membership.is_unanimous("end", self.steps, is_insistent=False) or not HostedSite.read().is_first:
+        if sites.membership.board.is_unanimous("end", self.steps, is_insistent=False) or not HostedSite.read().is_first:
             return
         self.end_open_step(may_alternate=False)
         sites.steps.wanted_ending = Ending.AT_ONCE
@@ -426,7 +426,7 @@ class LoopProgress:
             return True
         if sites.steps.wanted_ending is not Ending.NONE or not sites.membership.processes.any(wants_stop):
             return False
-        if sites.membership.is_unanimous("end", self.steps, is_insistent=False):
+        if sites.membership.board.is_unanimous("end", self.steps, is_insistent=False):
             return True
         sites.steps.wanted_ending = Ending.AFTER_STEP
         return False

@@ -212,7 +212,9 @@ class Runner:
         with self._setup.guard():
             if sites and self.stepper:
                 self.stepper.restore_settings()
-                if step.may_repeat and (step.repeats or not sites.membership.is_unanimous("skip", self.task.steps)):
+                if step.may_repeat and (
+                    step.repeats or not sites.membership.board.is_unanimous("skip", self.task.steps)
+                ):
                     step.postpone()
                     return
             if self._setup.site_loop:

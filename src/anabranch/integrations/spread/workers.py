@@ -72,7 +72,7 @@ class Workers:
     def gather(self, kind: str, step: int, values: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the `values` of each worker that has some of that `kind` at `step`, by its name."""
         if sites := self._setup.elastic_group:
-            return sites.membership.gather(kind, step, values)
+            return sites.membership.board.gather(kind, step, values)
         self.refuse_poll()
         texts = all_gather_object(self._setup.comm, json.dumps(values))
         return {str(rank): json.loads(text) for rank, text in enumerate(texts)}

@@ -170,7 +170,7 @@ class SiteStatus:
     lane_problem: str | None = None
     """Why it cannot open a lane to the relay. `RelayConnections` -> `RelayPeers`, for a message."""
     missing: int | None = None
-    """The number of further sites for which it waits. `JobWatcher` -> `JobMonitor`, and `Membership` for a message."""
+    """The number of other sites for which it waits. `JobWatcher` -> `JobMonitor`, and `Membership` for a message."""
     loss: float | None = None
     """Its mean training loss in the last second. `ProgressMeter` -> `JobMonitor`."""
     round_loss: tuple[int, float] | None = None

@@ -237,7 +237,7 @@ class Job:
         polls: The latest polls, by topic.
         notes: Those that a site may have yet to read, by topic.
         start_sites: Number of sites for which the first round waits.
-        splits: Whether the sites divide each batch, or None while that is left to the first further site.
+        splits: Whether the sites divide each batch, or None while that is left to the second site.
     """
 
     attempt: str = ""

@@ -86,13 +86,15 @@ class Closing:
         changed = [name for name, each in entries.items() if each.checksum]
         if not membership.processes.any(bool(changed)):
             return
-        answers = membership.gather("module", last.step, {"checksum": combine_checksums(entries)}, is_binding=True)
+        answers = membership.board.gather(
+            "module", last.step, {"checksum": combine_checksums(entries)}, is_binding=True
+        )
         result = None
         if len(answers) == len(last.weights):
             if len({each.get("checksum") for each in answers.values()}) == 1:
                 return
             result = membership.exchange_after_end(partial(self._equalize, entries))
-            membership.gather("module", last.step, {})  # A site that left now could cut off its last message.
+            membership.board.gather("module", last.step, {})  # A site that left now could cut off its last message.
         if result:
             self._apply(result)
         else:

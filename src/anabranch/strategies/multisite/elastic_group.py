@@ -298,7 +298,7 @@ class ElasticGroup:
         assert self.joint is not None
 
         def gather(kind: str, values: Mapping[str, float]) -> Mapping[str, Mapping[str, float]]:
-            return self.membership.gather(kind, self.steps.to_job_step(self._task.steps), values, is_binding=True)
+            return self.membership.board.gather(kind, self.steps.to_job_step(self._task.steps), values, is_binding=True)
 
         return self.joint.decide(self._task, gather, mean, count, finish)
 

@@ -89,7 +89,7 @@ class JobSteps:
 
     def agree_on_length(self) -> tuple[int, int]:
         """Return the steps of the job and of an epoch, from the offers of all sites. Collective."""
-        return self._membership.agree_on_length()
+        return self._membership.board.agree_on_length()
 
     # The present task.
 
@@ -262,7 +262,7 @@ class JobSteps:
         self._arrivals = commit.arrivals if commit else {site: self._describe_untimed(site)}
 
     def _describe_untimed(self, site: str) -> Arrival:
-        return Arrival(0, REGULAR, 1, max_share=self._membership.get_max_share(site))
+        return Arrival(0, REGULAR, 1, max_share=self._membership.board.get_max_share(site))
 
     def _locate_share(self) -> tuple[int, ...]:
         """Return the arguments of `_move_share`, as numbers that the site's processes can share."""

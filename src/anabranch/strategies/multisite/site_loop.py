@@ -85,4 +85,4 @@ class SiteChooser(Protocol):
     proposal: str | None
 
     def expect_newcomer(self) -> None:
-        """Change the settings if a further site needs others. The state is about to be copied for one."""
+        """Change the settings if another site needs others. The state is about to be copied for one."""

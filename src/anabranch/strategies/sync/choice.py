@@ -2,7 +2,7 @@
 
 The rule takes the settings with the highest predicted speed-up over one site. That is the product of two factors.
 
-- M sites need M / (1 + (M - 1) x) times fewer steps, where x is the share of a further site's work that is wasted. It
+- M sites need M / (1 + (M - 1) x) times fewer steps, where x is the share of an added site's work that is wasted. It
   grows with the period, the delay and the coarseness of the codec, and falls with the length of the run.
 - A step takes longer by the processor time of the rounds, and by any part of a round that the delay does not hide.
 
@@ -372,7 +372,7 @@ def _predict_codec_loss(compress: str, optimizer: str) -> float:
 
 
 def predict_waste(conditions: Conditions, choice: Choice) -> float:
-    """Return the share of a further site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
+    """Return the share of an added site's work that is wasted, of which `WASTE_OF_BATCH` is not due to the merges."""
     if choice.is_exact:
         return _predict_codec_loss(choice.compress, conditions.optimizer) / max(1, conditions.sites - 1)
     period = choice.every

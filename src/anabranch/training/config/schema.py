@@ -108,7 +108,7 @@ class DataOptions:
     test_data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = option(None, local=True)
     """File or directory with the test set. A table is read with the column types of the training data."""
     test_fraction: float = 0.2
-    """Fraction of the examples to hold out as the test set, if the dataset does not have one."""
+    """Fraction of the examples to hold out as the test set, if the dataset does not have one. 0 trains on all."""
     validation_fraction: float = 0.0
     """Fraction of the training set to hold out for validation.
     Errors are then reported on the validation set instead of the test set.

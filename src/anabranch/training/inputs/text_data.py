@@ -21,7 +21,7 @@ from anabranch.data.formats.token_files import (
     TokenFile,
     check_is_written,
 )
-from anabranch.data.preparation import TextReading
+from anabranch.data.preparation import NO_TEST_SET, TextReading
 from anabranch.data.scaling import affine
 from anabranch.data.sources import report_out_of_memory
 from anabranch.data.tokens import Corpus, TokenWindows
@@ -81,13 +81,16 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
             test, test_name = folder.held_out, folder.list_names(folder.held_out)
         roles = describe_roles(folder, test_name, config)
     validation_fraction = config.monitored_fraction or options.validation_fraction
-    parts = 1 + (test is None) + bool(validation_fraction)
+    tests_on_training = test is None and options.test_fraction == 0
+    parts = 1 + (test is None and not tests_on_training) + bool(validation_fraction)
     files = [_read(data, name, config, tokenizer, reading, parts)]
     train = files[0].examples
     if options.target and "JSON" not in files[0].source:
         content = "holds token ids" if files[0].has_ids else "is plain text"
         raise UsageError(f"{flag('target')} names the text field of a JSON file, but {name} {content}. Remove it.")
-    if test is None:
+    if tests_on_training:
+        held_out = train
+    elif test is None:
         train, held_out = _hold_out(train, config, options.test_fraction, "test_fraction", parts - 1)
     else:
         files.append(_read(test, test_name, config, tokenizer, reading))
@@ -102,13 +105,17 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
         train = _subsample(train, max(1, round(options.subsample * len(train))))
     if validation is not None and not config.monitored_fraction:  # The run is tuned, and must not see the test set.
         held_out, validation = validation, None
+        tests_on_training = False
+    elif tests_on_training:
+        held_out = train
+    test_count = "no" if tests_on_training else f"{len(held_out):,}"
     counts = f"{len(train):,} training{f', {len(validation):,} validation' if validation else ''}"
     left_out, unit = sum(file.left_out for file in files), files[0].unit
     start = train.corpus.start if isinstance(train, TokenWindows) else reading.start_tokens
     # A folder's test files have the type of its training files, and `roles` names them.
     described = [] if isinstance(test, list) else [file for file in files[1:] if file.source]
     says = (
-        f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {unit}s"
+        f"{files[0].name}: {counts} and {test_count} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
         + "".join(f"; test text from {file.name}" for file in described)
         + (
@@ -123,7 +130,8 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
             says += f"; evaluation uses a sample of {len(windows):,} {split} windows"
     scaling = replace(affine(1.0), says=f"{unit}s, not scaled", ids="int64")
     text = replace(reading, token_files=has_ids) if reading.start_tokens or any(x.source for x in files) else None
-    preparation = Preparation(scaling, says=says, text=text, file_roles=tuple(roles))
+    notes = (NO_TEST_SET,) if tests_on_training else ()
+    preparation = Preparation(scaling, says=says, notes=notes, text=text, file_roles=tuple(roles))
     return Dataset(name, train, held_out, preparation=preparation, validation=validation)
 
 
@@ -223,7 +231,7 @@ def _report_short_files(corpus: Corpus) -> None:
 def _hold_out(windows: Examples, config: Config, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:
     """Split the last `fraction` off each file of `windows`. The first part gets at least `keep` windows."""
     if not 0 < fraction < 1:
-        raise UsageError(f"{flag(option)} must be above 0 and below 1, got {fraction}.")
+        raise UsageError(f"{flag(option)} must be at least 0 and below 1, got {fraction}.")
     count = round(fraction * len(windows))
     if isinstance(windows, TokenWindows) and fraction == (Config()[option] or DEFAULT_VALIDATION_FRACTION):
         count = min(count, _HELD_OUT_TOKENS // windows.width)

@@ -27,7 +27,7 @@ class DataComparison:
 
     def compare(self, membership: Membership) -> None:
         """Publish the marks, and give a notice for each further kind of data among the present members."""
-        for name, numbers in membership.exchange_data_marks(self._marks).items():
+        for name, numbers in membership.board.exchange_data_marks(self._marks).items():
             if len(numbers) != len(DataMarks._fields):
                 continue
             other = DataMarks(*numbers)

@@ -1,4 +1,4 @@
-"""What a further site needs for a job of `anabranch train`. The launcher, which imports no torch, runs this module."""
+"""What another site needs for a job of `anabranch train`. The launcher, which imports no torch, runs this module."""
 
 import json
 import sys

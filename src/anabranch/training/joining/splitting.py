@@ -1,7 +1,7 @@
 """Whether the sites of a job divide each batch or add one each, and the options that follow from that for a new site.
 
 A new job with `auto` may leave it open. Its first site trains in the same way in both cases for as long as it is alone,
-and the first further site decides for good.
+and the second site decides for good.
 """
 
 from collections.abc import Collection

@@ -76,7 +76,7 @@ class Visit(NamedTuple):
 
 @dataclass
 class Reports:
-    """What the launchers of further sites and that of the host tell each other, by the names of those sites.
+    """What the launchers of other sites and that of the host tell each other, by the names of those sites.
 
     Attributes:
         mismatches: The words on each program that differs from the host's.

@@ -40,7 +40,7 @@ class OfferedFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Offer:
-    """What a further site needs to run.
+    """What another site needs to run.
 
     Attributes:
         command: The program and its arguments.
