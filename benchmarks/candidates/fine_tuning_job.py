@@ -48,22 +48,17 @@ class Run(NamedTuple):
 
 
 class Clock(transformers.TrainerCallback):
-    """The start and the loss of each step. `slowness` prolongs its passes."""
+    """The start of each step. `slowness` prolongs its passes."""
 
     def __init__(self, slowness: float) -> None:
         self._slowness = slowness
         self.starts = list[float]()
-        self.losses = list[float]()
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self.starts.append(time.monotonic())
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         time.sleep((self._slowness - 1) * (time.monotonic() - self.starts[-1]))
-
-    def note_loss(self, module: nn.Module, _: Any, output: Any) -> None:
-        if module.training and len(self.losses) < len(self.starts):
-            self.losses.append(output.loss.item())
 
 
 def make_model(run: Run) -> nn.Module:
@@ -169,12 +164,11 @@ def main(run: Run, data_file: str, site: int, address: str = "") -> None:
     transformers.set_seed(run.seed)
     clock = Clock(2 if run.sites == UNEQUAL and site else 1)
     model = make_model(run)
-    model.register_forward_hook(clock.note_loss)
     if run.task == "vision" or address:
         train_in_loop(run, model, training, clock, site, address)
     else:
         train_with_trainer(run, model, training, clock)
-    result = {"starts": clock.starts, "losses": clock.losses, "end": time.monotonic()}
+    result = {"starts": clock.starts, "end": time.monotonic()}
     result["scores"] = evaluate(run, model, validation if run.seed == TUNING_SEED else test)
     Path(data_file).with_name(f"{site}.json").write_text(json.dumps(result), encoding="utf-8")
 

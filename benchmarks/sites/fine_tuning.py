@@ -16,7 +16,7 @@ has one core. The slow site sleeps for as long as its forward and backward passe
 
 The start runs from the launch to the first step, and the end from the final weights to the last exit. That includes
 the test loss. With --checked, the start leaves out the check, and the whole command includes it.
-Ratios are medians over the seeds. The README's chart is FOLDER/lora.png.
+Ratios are medians over the seeds.
 """
 
 import argparse
@@ -34,8 +34,6 @@ from typing import Any
 
 import torch
 import transformers
-
-from anabranch.utils.plotting import BLUE, REFERENCE_COLOR, styled_figure
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from candidates import fine_tuning_job
@@ -56,7 +54,6 @@ LENGTHS = {"lora": 32, "small": 128}
 VARIANTS = {"DDP": ((32,), (16,)), "torchft": ((4, 0), (4, 1), (8, 4)), "Flower": ((2,), (4,), (8,))}
 TEST_WINDOWS, PIXELS, TEST_IMAGES = 128, 56, 1000
 _CLEARLY_FASTER = 1.05
-_WINDOW = 8
 
 
 def load_windows(run: Run) -> list[dict[str, torch.Tensor]]:
@@ -137,24 +134,6 @@ def predict(run: Run, data: list[Any], link: Link) -> dict[str, float]:
     return {"speed-up": json.loads(output)["predictions"][0]["speedup"], "seconds": time.monotonic() - began}
 
 
-def draw(results: dict[Run, dict[str, float]], folder: Path) -> None:
-    """Draw the training loss of these runs against time, from the files beside their logs in `folder`."""
-    with styled_figure(6.4, 2.6) as figure:
-        axes = figure.subplots()
-        for (run, result), color in zip(results.items(), (REFERENCE_COLOR, BLUE), strict=True):
-            sites = json.loads((folder / f"{run.title}.json").read_text(encoding="utf-8"))
-            first, *later = sites[0]["starts"]
-            ends = [*(start - first for start in later), result["steps"]]
-            losses = [statistics.fmean(step) for step in zip(*(site["losses"] for site in sites), strict=True)]
-            smooth = [statistics.fmean(losses[max(0, end - _WINDOW) : end]) for end in range(1, len(losses) + 1)]
-            axes.plot(ends, smooth, color=color, linewidth=2, marker="o", markevery=[-1])
-            label = f"{run.sites}: {result['steps']:.0f} s"
-            axes.annotate(label, (ends[-1], smooth[-1]), (0, -19), textcoords="offset points", color=color, ha="center")
-        axes.margins(0.1, 0.15)
-        axes.set(xlabel="seconds from the first step", ylabel=f"training loss, mean of {_WINDOW} steps", xlim=0)
-        figure.savefig(folder / "lora.png", dpi=120)
-
-
 def format_row(title: str, results: list[dict[str, float]], alone: list[dict[str, float]]) -> str:
     """Return the medians of the `results` of each seed, and their ratios to those of one site `alone`."""
     median = {name: statistics.median(each[name] for each in results) for name in results[0]}
@@ -195,9 +174,6 @@ def measure_task(task: str, options: argparse.Namespace) -> list[str]:
     seeds = [{run.sites: get(run._replace(seed=seed)) for run in runs} for seed in range(options.seeds)]
     if not seeds:
         return []
-    if task == "lora":
-        middle = sorted(seeds, key=lambda each: each[ALONE]["steps"] / each[OURS]["steps"])[len(seeds) // 2]
-        draw({run._replace(seed=seeds.index(middle)): middle[run.sites] for run in runs[:2]}, options.out)
     rows = []
     for run in runs:
         title = ", ".join(map(str, [f"{task} at {run.rate}", run.sites, *run.variant]))
@@ -238,7 +214,7 @@ def main() -> None:
     options.out.mkdir(parents=True, exist_ok=True)
     rows = [row for task in options.tasks for row in measure_task(task, options)]
     link = Link(options.rig, options.mbit, options.delay_ms)
-    ratios = "steps are faster by (range) | command ends sooner by (range)"
+    ratios = "speed-up of the steps (range) | of the whole command (range)"
     print(f"\n| {link} | test loss | accuracy | start, s | steps, s | end, s | {ratios} |")
     print("|---|" + "---:|" * 7, *rows, sep="\n")
 

@@ -8,7 +8,7 @@
 The job is `candidates/paced_job.py`, whose layers sleep where a GPU would compute. The sites run it under `anabranch
 host --no-check` and `anabranch join`. A figure is the speed-up of the later half of the steps over one machine's, as
 the median of the repeats. The first repeat of `auto` takes --steps, to show whether it keeps its choice. One machine
-and DDP run once, since the sleeps and the link decide their times.
+and DDP run once, since the sleeps and the link decide their times. The README's chart is FOLDER/paced.png.
 """
 
 import argparse
@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from anabranch.launcher.check import run_check
+from anabranch.utils.plotting import BLUE, REFERENCE_COLOR, styled_figure
 from candidates import paced_job
 from candidates.paced_job import Job
 from harness.commands import start_command, start_hosted, wait_for_commands
@@ -58,7 +59,7 @@ ROWS = {
     "loop": Row("the same in a plain loop", Job(is_loop=True), has_ddp=False),
     "busy": Row("the same with a busy site", is_busy=True, has_ddp=False),
     "300": Row("40M weights, 4 s", mbit=300),
-    "20": Row("40M weights, 4 s", mbit=20, has_ddp=False),
+    "20": Row("40M weights, 4 s", mbit=20),
     "short": Row("33M weights in 448 tensors, 1.5 s", Job(33_000_000, 448, 1.5)),
     "four": Row(
         "four sites, 40M weights, 8 s, `fp4`",
@@ -67,6 +68,18 @@ ROWS = {
         strategy="allreduce --compress fp4",
     ),
 }
+
+
+class Measured(NamedTuple):
+    """The sorted speed-ups of a row's repeats, the choices of `auto`, and the speed-ups of DDP by their titles."""
+
+    ratios: list[float]
+    choices: str
+    ddp: dict[str, float]
+
+
+_DDP = ("DDP", "DDP in bfloat16")
+_CHARTED = ("20", "300", "gigabit")
 
 
 def start_job(hosts: Hosts, job: Job, row: Row | None) -> list[int]:
@@ -100,8 +113,7 @@ def measure(job: Job, row: Row | None, rig: Path | None, mbit: float, log: Path)
     return {"seconds": round(statistics.fmean(steps[len(steps) // 2 : -1]), 4), "choices": list(dict.fromkeys(choices))}
 
 
-def measure_row(name: str, options: argparse.Namespace) -> str:
-    """Return the line of the table for the row with that `name`."""
+def measure_row(name: str, options: argparse.Namespace) -> Measured:
     row = ROWS[name]
     job = row.job._replace(weights=round(row.job.weights * options.scale), seconds=row.job.seconds * options.scale)
     results = Results(options.out / "steps.jsonl")
@@ -116,16 +128,37 @@ def measure_row(name: str, options: argparse.Namespace) -> str:
     for repeat in range(options.repeats):
         steps = options.steps if row.strategy == "auto" and not repeat else _SETTLED_STEPS[row.strategy.split()[0]]
         shared.append(get("sites", job._replace(steps=min(steps, options.steps)), row, row.mbit, repeat))
-    ratios = sorted(alone / each["seconds"] for each in shared)
-    cells = [row.title, f"{row.mbit:,.0f}" if options.rig else "loopback"]
-    cells.append(f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
-    cells.append(" or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared)))
-    for hook in (False, True):
-        ddp = job._replace(steps=_PLAIN_STEPS, ranks=row.sites, hook=hook)
-        title = "DDP in bfloat16" if hook else "DDP"
-        is_run = row.has_ddp and options.ddp
-        cells.append(f"{alone / get(title, ddp, None, row.mbit, 0)['seconds']:.2f}" if is_run else "")
+    choices = " or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared))
+    ddp = {}
+    for hook, title in enumerate(_DDP if row.has_ddp and options.ddp else ()):
+        plain = job._replace(steps=_PLAIN_STEPS, ranks=row.sites, hook=bool(hook))
+        ddp[title] = alone / get(title, plain, None, row.mbit, 0)["seconds"]
+    return Measured(sorted(alone / each["seconds"] for each in shared), choices, ddp)
+
+
+def format_row(row: Row, measured: Measured, has_rig: bool) -> str:
+    ratios = measured.ratios
+    cells = [row.title, f"{row.mbit:,.0f}" if has_rig else "loopback"]
+    cells += [f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", measured.choices]
+    cells += [f"{measured.ddp[title]:.2f}" if measured.ddp else "" for title in _DDP]
     return f"| {' | '.join(cells)} |"
+
+
+def draw(rows: list[tuple[Row, Measured]], path: Path) -> None:
+    """Draw the speed-ups of one job on several links."""
+    speedups = {"Anabranch": [statistics.median(measured.ratios) for _, measured in rows]}
+    speedups |= {title: [measured.ddp[title] for _, measured in rows] for title in reversed(_DDP)}
+    with styled_figure(6.4, 2.7) as figure:
+        axes = figure.subplots()
+        for index, (title, color) in enumerate(zip(speedups, (BLUE, REFERENCE_COLOR, "#BBBBBB"), strict=True)):
+            places = [number + 0.27 * (index - 1) for number in range(len(rows))]
+            bars = axes.bar(places, speedups[title], 0.25, color=color, label=title)
+            axes.bar_label(bars, fmt="%.1f", padding=2)
+        axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0, label="one machine")
+        axes.set_xticks(range(len(rows)), [f"{row.mbit:,.0f} Mbit/s\n{measured.choices}" for row, measured in rows])
+        axes.set(ylabel="speed-up of two machines", ylim=(0, 2.15), yticks=[0, 1, 2])
+        figure.legend(loc="outside upper center", ncols=4)
+        figure.savefig(path, dpi=120)
 
 
 def check_row(name: str, options: argparse.Namespace) -> str:
@@ -177,7 +210,10 @@ def main() -> None:
         print(f"\n| paced job | Mbit/s | predicted | steps | verdict | `host`, s | {_CHECK_STEPS} steps alone, s |")
         print("|---|---:|---:|---|---|---:|---:|", *lines, sep="\n")
         return
-    lines = [measure_row(name, options) for name in options.rows]
+    measured = {name: measure_row(name, options) for name in options.rows}
+    if options.rig and options.ddp and measured.keys() >= set(_CHARTED):
+        draw([(ROWS[name], measured[name]) for name in _CHARTED], options.out / "paced.png")
+    lines = [format_row(ROWS[name], each, bool(options.rig)) for name, each in measured.items()]
     print("\n| paced job | Mbit/s | Anabranch (range) | choice of `auto` | DDP | DDP in bfloat16 |")
     print("|---|---:|---:|---|---:|---:|", *lines, sep="\n")
 

@@ -256,7 +256,7 @@ def lengthen(run: Run, power: int) -> Run:
 def print_table(rows: Sequence[Row], title: str) -> None:
     for row in rows:
         print(f"{describe(row.run)}: {statistics.mode(each.choice for each in row.timed) or row.run.strategy}")
-    print(f"\n| {title} | steps | test loss | start-up, s | seconds | ends sooner by | to equal loss | range |")
+    print(f"\n| {title} | steps | test loss | start-up, s | seconds | speed-up | to equal loss | range |")
     print("|---|" + "---:|" * 7)
     for row in rows:
         loss, seconds, start_up = (statistics.median(each[index] for each in row.timed) for index in range(3))

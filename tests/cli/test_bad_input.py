@@ -214,7 +214,7 @@ def test_invalid_labels_or_feature_values_are_rejected(tmp_path: Path, train_err
         ("--shards hashed", "--shards hashed cannot be combined with --strategy averaging * async-local, "),
         ("--finetune-dropout 1", "dropout probability * [0, 1) * 1.0"),
         ("--batch-size 0", "batch size must be at least 1, got 0"),
-        ("--test-fraction 1", "test fraction * above 0 and below 1 * 1.0"),
+        ("--test-fraction 1", "test fraction * at least 0 and below 1 * 1.0"),
         ("--resume nowhere", "No run found in nowhere * config.toml * --resume"),
         ("--config no.toml", "Cannot read * no.toml: No such file or directory"),
     ],

@@ -2,7 +2,6 @@
 
 import ast
 import json
-import math
 import re
 from dataclasses import replace
 from importlib.metadata import distributions
@@ -16,18 +15,17 @@ from site_threads import RelayCoordinator, start
 from time_limits import scale_timeout
 from torch.utils.data import DataLoader, TensorDataset
 
-import anabranch
-
 PAGE = "README.md"
 
 pytestmark = pytest.mark.core
 
 
-def test_readme_is_short_and_begins_with_the_chart_the_install_and_test_commands() -> None:
+def test_readme_is_short_and_begins_with_the_install_and_test_commands_and_two_sites() -> None:
     lines = read(PAGE).splitlines()
-    assert len(lines) < 150
-    assert "docs/site/lora.png" in lines[5]
-    commands = blocks(PAGE)[0]
+    assert len(lines) < 134
+    assert re.findall(r"!\[.*\]\((.*)\)", read(PAGE)) == ["docs/site/paced.png"]
+    commands, two_sites = blocks(PAGE)[:2]
+    assert two_sites.text.strip() == "anabranch host --try-sites 2 -- anabranch train"
     assert lines.index("```sh") < 15
     assert "docs/index.md" in lines[3]
     assert max(len(line) for block in blocks(PAGE) for line in block.text.splitlines()) <= 80
@@ -44,7 +42,7 @@ def test_changed_loop_keeps_its_epochs_at_two_unequal_sites(tmp_path) -> None:
 
     def run(name, rows):
         model, x = torch.nn.Linear(20, 1), torch.randn(rows, 20)
-        names = {"anabranch": anabranch, "model": model, "loss_function": torch.nn.MSELoss()}
+        names = {"model": model, "loss_function": torch.nn.MSELoss()}
         names["optimizer"] = torch.optim.SGD(model.parameters(), lr=0.05)
         names["scheduler"] = torch.optim.lr_scheduler.StepLR(names["optimizer"], 1, 0.9)
         names["loader"] = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=32, shuffle=True)
@@ -92,7 +90,7 @@ def test_shown_output_has_the_words_of_the_source() -> None:
 def test_commands_train_one_model_on_two_sites(ran: Ran) -> None:
     first, second = (ran.folder / "runs" / site for site in ("job-1", "job-1-site2"))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
-    assert json.loads((first / "summary.json").read_text())["test_loss"] < math.log(256)
+    assert json.loads((first / "summary.json").read_text())["test_error"] < 0.5
 
 
 def test_pinned_packages_install_on_the_oldest_python_that_the_readme_names() -> None:

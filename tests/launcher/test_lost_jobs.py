@@ -57,6 +57,14 @@ def test_script_that_restores_its_own_state_wins(life, habit):
     assert life.read_result("a") == life.train_alone()
 
 
+@pytest.mark.parametrize("habits", [[], pytest.param(["out"], marks=pytest.mark.full_only)])
+def test_job_resumes_after_its_folder_was_renamed(life, habits):
+    life.host(*habits, options=["--new"], FAIL_AT="13").finish()
+    (life.folder / "a").rename(life.folder / "b")
+    assert "This site resumes from step 13" in flatten(life.host(*habits, machine="b").finish())
+    assert life.read_steps() == list(range(1, 31))
+
+
 @pytest.mark.full_only
 def test_new_job_does_not_pass_off_the_checkpoint_of_another_as_its_result(life):
     life.host("out").finish()

@@ -27,11 +27,11 @@ from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.hosted_site import COPIES, SEEDS, HostedSite, OutputRule
+from anabranch.utils.hosted_site import COPIES, SEEDS, STATE_FOLDER, HostedSite, OutputRule
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 
-ROOT = Path(".anabranch")
+ROOT = Path(STATE_FOLDER)
 
 _JOB_FORMAT = 4  # Format 1 had no measurements, 2 no seeds and no variables, and 3 no progress.
 _OFFER_FORMAT = 3  # Format 1 had no seeds, no variables and no fingerprint, and 2 no withdrawn paths.

@@ -19,6 +19,9 @@ Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
 
+STATE_FOLDER = ".anabranch"
+"""The name of the launcher's hidden folder inside its working folder."""
+
 SEEDS = "seeds"
 """The name of the file in a site's folder that has its job's seeds."""
 
@@ -180,17 +183,29 @@ class HostedSite:
         notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
         match _read_note(notes[max(notes)]) if notes else None:
             case [int() as step, str() as path]:
-                return Saved(step, path) if step and Path(path).exists() else Saved(0, "")
+                found = self._find_path(path)
+                return Saved(step, str(found)) if step and found.exists() else Saved(0, "")
         return None
 
     def list_checkpoints(self) -> list[Path]:
         """Return the paths to which the site has begun to save its present job, the newest first."""
-        return [Path(each) for each in self.read_note("checkpoints") or ()]
+        return [self._find_path(each) for each in self.read_note("checkpoints") or ()]
 
     def add_checkpoint(self, path: str | os.PathLike[str]) -> None:
         """Note that the site is about to save to `path`. Its folder may also hold the checkpoints of earlier jobs."""
         paths = dict.fromkeys([Path(path).resolve(), *self.list_checkpoints()])
-        self.write_note("checkpoints", [str(each) for each in paths][:_KEPT_CHECKPOINTS])
+        self.write_note("checkpoints", [self.name_path(each) for each in paths][:_KEPT_CHECKPOINTS])
+
+    def name_path(self, path: str | os.PathLike[str]) -> str:
+        """Return the name of `path` in the site's notes. Inside the working folder it is relative, as that may move."""
+        whole = Path(path).resolve()
+        base = self._find_path("")
+        return whole.relative_to(base).as_posix() if whole.is_relative_to(base) else str(whole)
+
+    def _find_path(self, name: str) -> Path:
+        folder = Path(self.folder).absolute()
+        base = next((each.parent for each in folder.parents if each.name == STATE_FOLDER), folder)
+        return base.resolve() / name
 
     def _get_note_path(self, name: str) -> Path:
         return Path(self.folder, f"{name}-{process.job_number}.json")
@@ -281,4 +296,5 @@ def note_saved(step: int, path: str | os.PathLike[str]) -> None:
     """Tell the launcher, if this process has one, that the site can resume from that `step` with `path`."""
     if is_hosted():
         with suppress(StorageError):
-            HostedSite.read().write_note("saved", Saved(step, str(Path(path).resolve())))
+            hosted = HostedSite.read()
+            hosted.write_note("saved", Saved(step, hosted.name_path(path)))

@@ -11,7 +11,7 @@ def claim_directory(directory: LoopDirectory, *, has_extended: bool = False) -> 
     """Make `directory` that of this site's job, or return the error that ends the loop unless it `has_extended`."""
     hosted = HostedSite.read()
     outputs = hosted.read_outputs()
-    path = str(directory.path.resolve())
+    path = hosted.name_path(directory.path)
     if outputs is None or path in outputs["paths"]:
         return None
     header = {} if has_extended else directory.read_newest_header()
