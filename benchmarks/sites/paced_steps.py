@@ -155,7 +155,9 @@ def draw(rows: list[tuple[Row, Measured]], path: Path) -> None:
             bars = axes.bar(places, speedups[title], 0.25, color=color, label=title)
             axes.bar_label(bars, fmt="%.1f", padding=2)
         axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0, label="one machine")
-        axes.set_xticks(range(len(rows)), [f"{row.mbit:,.0f} Mbit/s\n{measured.choices}" for row, measured in rows])
+        axes.set_xticks(
+            range(len(rows)), [f"{row.mbit:,.0f} Mbit/s\n(ours: {measured.choices})" for row, measured in rows]
+        )
         axes.set(ylabel="speed-up of two machines", ylim=(0, 2.15), yticks=[0, 1, 2])
         figure.legend(loc="outside upper center", ncols=4)
         figure.savefig(path, dpi=120)
