@@ -42,8 +42,8 @@ _SWITCHES = ("--yes", "--new", "--allow-other-steps")
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch join` with the command-line `arguments`, and return the exit code."""
-    own = split_command(arguments)[0]
-    arguments = [*("--yes" if word == "-y" else word for word in own), *arguments[len(own) :]]
+    join_flags = split_command(arguments)[0]
+    arguments = [*("--yes" if word == "-y" else word for word in join_flags), *arguments[len(join_flags) :]]
     switches = list(takewhile(lambda word: word in _SWITCHES, arguments))
     if (rest := arguments[len(switches) :]) and not rest[0].startswith("-"):
         arguments = [rest[0], *switches, *rest[1:]]

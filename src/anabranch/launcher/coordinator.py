@@ -102,7 +102,7 @@ class HostCoordinator:
 
     @property
     def reports(self) -> Reports:
-        """What the other sites' launchers have told this process, if it is the coordinator."""
+        """The reports of the other sites' launchers to this process, if it is the coordinator."""
         return self._server.reports if self._server else Reports()
 
     def take_mismatches(self) -> list[tuple[str, list[str]]]:

@@ -61,7 +61,7 @@ class JobRecord:
         round: The last round that its coordinator has seen.
         step: The step of that round.
         sites: The names of the sites that have trained.
-        saved: The step of each site's last checkpoint, as far as it has told.
+        saved: The step of each site's last checkpoint, as far as it has reported that.
         site_name: The name of the host's site, which stays a friend's after --take-over.
         site_folder: In that case, the absolute path of the folder that this site has had.
     """
@@ -137,7 +137,7 @@ class SiteFolder:
         )
 
     def read_seeds(self) -> dict[str, Any] | None:
-        """Return the `seed` and the `hash_seed` that the site has stored for its job, if it has ever been told."""
+        """Return the `seed` and the `hash_seed` that the site has stored for its job, if it has received them."""
         with suppress(OSError, ValueError):
             match json.loads((self.path / SEEDS).read_bytes()):
                 case {"format": 1, "seed": int() | None as seed, "hash_seed": str() | None as hash_seed}:

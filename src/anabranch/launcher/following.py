@@ -1,4 +1,4 @@
-"""What another site's launcher asks of the host: the job's seeds, and whether the job is still the same."""
+"""The questions of a friend's launcher to the host: the job's seeds, and whether the job is still the same."""
 
 import asyncio
 import signal

@@ -189,16 +189,16 @@ def _reach_coordinator(token_file: str) -> Token:
 
 def _add_seeds(record: JobRecord) -> JobRecord:
     """Return `record` with the seeds that a new job gets if it splits its batches, and that it then keeps."""
-    own = os.environ.get("PYTHONHASHSEED")
-    own = own if is_hash_seed(own) else None
+    user_seed = os.environ.get("PYTHONHASHSEED")
+    user_seed = user_seed if is_hash_seed(user_seed) else None
     if record.state != "new":
-        if record.hash_seed and own not in (None, record.hash_seed):
-            say(f"The job keeps PYTHONHASHSEED={record.hash_seed}, with which it has begun, in place of {own}.")
+        if record.hash_seed and user_seed not in (None, record.hash_seed):
+            say(f"The job keeps PYTHONHASHSEED={record.hash_seed}, with which it has begun, in place of {user_seed}.")
         return record
     if not record.split_batches:
         return replace(record, seed=None, hash_seed=None)
     seed = secrets.randbits(32) if record.seed is None else record.seed
-    return replace(record, seed=seed, hash_seed=own or str(seed))
+    return replace(record, seed=seed, hash_seed=user_seed or str(seed))
 
 
 def _check_options(options: HostOptions) -> None:

@@ -81,7 +81,7 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
 
 
 def _await_host(site: SiteFolder, token: Token) -> str:
-    """Call `await_host`, and say how the site can go on if that wait fails or is interrupted."""
+    """Call `await_host`, and say how the site can continue if that wait fails or is interrupted."""
     signals = Signals()
     try:
         with signals.forwarding() if site.read_run() else nullcontext():

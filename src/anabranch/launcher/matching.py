@@ -39,9 +39,9 @@ def match_program(
     if host is None or (record.is_file() and record.read_bytes() == key):
         return
     say("Checking that the command computes here what it does at the host.")
-    own = _take_fingerprint(offer, command, folder, allows_other_steps=allows_other_steps)
+    local = _take_fingerprint(offer, command, folder, allows_other_steps=allows_other_steps)
     missing = [name for name in filter(is_variable_name, host.variables) if name not in {*os.environ, *offer.variables}]
-    differences, omissions = compare_fingerprints(host, own) if own else ({}, ["It could not be compared."])
+    differences, omissions = compare_fingerprints(host, local) if local else ({}, ["It could not be compared."])
     if differences or missing:
         with suppress(DialError):
             asyncio.run(report_mismatch(relay, [*differences, *(_VARIABLE + name for name in missing)]))
@@ -52,7 +52,7 @@ def match_program(
             f"{_describe_causes(missing)} To join with a program or data of your own, add your command after the token "
             "and two dashes."
         )
-    say(" ".join(filter(None, ["No difference was found." if own else "", *omissions, _describe_variables(missing)])))
+    say(" ".join(filter(None, ["No difference was found." if local else "", *omissions, _describe_variables(missing)])))
     write_bytes(record, key)
 
 

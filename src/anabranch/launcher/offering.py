@@ -125,9 +125,9 @@ def change_offer(folder: JobFolder, sent: Sequence[str], withdrawn: Sequence[str
     shared = choose_files(old.command, sent, earlier, (), sends_nothing=False, withdrawn=withdrawn)
     named = [shorten(path, Path.cwd().resolve()) for path in sent]
     # Any other file keeps the job's version, so that a resume still notices its change.
-    kept = {each.name: each for each in old.files if not any(map(Path(each.name).is_relative_to, named))}
-    files = [kept.get(each.name, each) for each in shared.offer.files]
-    stamps = {each.name: (earlier if each.name in kept else shared).stamps[each.name] for each in files}
+    unchanged = {each.name: each for each in old.files if not any(map(Path(each.name).is_relative_to, named))}
+    files = [unchanged.get(each.name, each) for each in shared.offer.files]
+    stamps = {each.name: (earlier if each.name in unchanged else shared).stamps[each.name] for each in files}
     if withdrawn and {each.name for each in old.files} <= stamps.keys() and old.folders == shared.offer.folders:
         raise UsageError(f"The job offers nothing at {format_name_list([*map(shell_quote, withdrawn)])}. Check that.")
     offer = replace(old, files=files, folders=shared.offer.folders, data_arguments=shared.offer.data_arguments)

@@ -1,4 +1,4 @@
-"""What the record of a job knows of its progress, and the wait of a returning host for a site that has got further."""
+"""The progress in a job's record, and the wait of a returning host for a site that has got further."""
 
 import time
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""What a site publishes to the other sites beside its rounds, and the polls in which it asks them."""
+"""The facts that a site publishes to the others beside its rounds, and the polls in which it asks them."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence

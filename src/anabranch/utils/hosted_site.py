@@ -183,8 +183,8 @@ class HostedSite:
         notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
         match _read_note(notes[max(notes)]) if notes else None:
             case [int() as step, str() as path]:
-                found = self._find_path(path)
-                return Saved(step, str(found)) if step and found.exists() else Saved(0, "")
+                checkpoint = self._find_path(path)
+                return Saved(step, str(checkpoint)) if step and checkpoint.exists() else Saved(0, "")
         return None
 
     def list_checkpoints(self) -> list[Path]:
@@ -198,9 +198,9 @@ class HostedSite:
 
     def name_path(self, path: str | os.PathLike[str]) -> str:
         """Return the name of `path` in the site's notes. Inside the working folder it is relative, as that may move."""
-        whole = Path(path).resolve()
+        absolute = Path(path).resolve()
         base = self._find_path("")
-        return whole.relative_to(base).as_posix() if whole.is_relative_to(base) else str(whole)
+        return absolute.relative_to(base).as_posix() if absolute.is_relative_to(base) else str(absolute)
 
     def _find_path(self, name: str) -> Path:
         folder = Path(self.folder).absolute()

@@ -58,10 +58,10 @@ class PassState:
     def begin(self, text: str) -> None:
         """Let the following loads continue from the state with that `text`, as far as it fits this loader."""
         with exclusive(nullcontext()):
-            own = list(map(_read, self._global))
+            site_states = list(map(_read, self._global))
             self.adopt(text)
             self._private = list(map(_read, self._global))
-            _write_all(self._global, own)
+            _write_all(self._global, site_states)
 
     def adopt(self, text: str, *, with_torch: bool = True, with_epochs: bool = True) -> None:
         """Give all generators the state with that `text`, by default `with_torch`'s global one and `with_epochs`."""
@@ -80,8 +80,8 @@ class PassState:
     def loading(self) -> Iterator[None]:
         """Give the global generators the pass's state for the duration of the context."""
         with exclusive(nullcontext()):
-            own = list(map(_read, self._global))
-            apart = [number for number, state in enumerate(own) if state != self._private[number]]
+            site_states = list(map(_read, self._global))
+            apart = [number for number, state in enumerate(site_states) if state != self._private[number]]
             for number in apart:
                 _write(self._global[number], self._private[number])
             try:
@@ -89,7 +89,7 @@ class PassState:
             finally:
                 self._private = list(map(_read, self._global))
                 for number in apart:
-                    _write(self._global[number], own[number])
+                    _write(self._global[number], site_states[number])
 
 
 def _read(generator: Any) -> Any:

@@ -617,9 +617,11 @@ class SplitFeed(Feed):
         """Tell the host of a job about each site that has other examples, which may include its test examples."""
         membership = self._sites.membership if self._sites and self._is_host and not self._is_weighted else None
         arrivals = membership.last.arrivals if membership and membership.last else {}
-        if not (membership and (own := arrivals.get(membership.settings.site)) and own.data_size):
+        if not (membership and (site_arrival := arrivals.get(membership.settings.site)) and site_arrival.data_size):
             return
-        for site in (site for site, each in arrivals.items() if each.data_size and each.data_id != own.data_id):
+        for site in (
+            site for site, each in arrivals.items() if each.data_size and each.data_id != site_arrival.data_id
+        ):
             self._warn(
                 f"The site {escape_unprintable(get_name(site))} has other examples than this one, or another order. If "
                 f"it trains on any that this one holds out, the scores here may be too good. {_OTHER_DATA_CAUSES}"

@@ -302,13 +302,13 @@ class LoopCheckpoints:
         others = content.get("other schedulers", [])
 
         def restore() -> None:
-            found = self._find_other_schedulers() if others else []
-            if [type(each).__name__ for each in found] != [name for name, _ in others]:
+            other_schedulers = self._find_other_schedulers() if others else []
+            if [type(each).__name__ for each in other_schedulers] != [name for name, _ in others]:
                 notice(
                     "The script's schedulers are not those of its copy. Pass scheduler to spread, which restores it."
                 )
-                found = []
-            for scheduler, (_, state) in zip(found, others, strict=False):
+                other_schedulers = []
+            for scheduler, (_, state) in zip(other_schedulers, others, strict=False):
                 scheduler.load_state_dict(state)
             for optimizer, groups in zip(self._setup.optimizers, settings, strict=True):
                 for group, saved in zip(optimizer.param_groups, groups, strict=False):

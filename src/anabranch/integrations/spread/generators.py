@@ -90,7 +90,7 @@ class SiteGenerators:
     def keep_apart(self, step: int) -> None:
         """Separate the generators again before a batch of that `step`, in case the script has seeded or loaded them.
 
-        A new seed shows in torch's generators, but not in the others. So those begin anew with every batch.
+        A new seed shows in torch's generators, but not in the others. So those begin again with every batch.
         """
         self._batch = (step, self._batch[1] + 1 if self._batch[0] == step else 0)
         seeds = {name: derive_seed(x, *self._batch) % 2**32 for name, x in self._own_seeds.items() if name != _TORCH}

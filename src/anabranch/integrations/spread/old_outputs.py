@@ -1,4 +1,4 @@
-"""What a new job of `anabranch host` does with the checkpoints that an earlier job has left in a loop's `out`."""
+"""A new hosted job's treatment of the checkpoints that an earlier job has left in a loop's `out`."""
 
 from anabranch.errors import UsageError
 from anabranch.integrations.spread.directory import LoopDirectory

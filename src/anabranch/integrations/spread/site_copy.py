@@ -16,7 +16,7 @@ from anabranch.utils.torch_compat import to_local
 
 _SAMPLED_PARAMETERS = 8
 _SAMPLED_VALUES = 64
-_NEARER = 0.9  # Weights that were only drawn anew are about as far from a trained state as the first ones.
+_NEARER = 0.9  # Weights that were only drawn again are about as far from a trained state as the first ones.
 
 
 class SiteCopy(os.PathLike[str]):
@@ -75,7 +75,9 @@ class SiteCopy(os.PathLike[str]):
 
 def find_other_schedulers(optimizers: Sequence[Optimizer], known: Sequence[object]) -> list[LRScheduler]:
     """Return the schedulers of the `optimizers` that are neither `known` nor parts of another, in a fixed order."""
-    found = [x for each in optimizers for x in find_instances(LRScheduler) if getattr(x, "optimizer", None) is each]
-    parts = [part for each in found for value in vars(each).values() if isinstance(value, list) for part in value]
+    schedulers = [
+        x for each in optimizers for x in find_instances(LRScheduler) if getattr(x, "optimizer", None) is each
+    ]
+    parts = [part for each in schedulers for value in vars(each).values() if isinstance(value, list) for part in value]
     ignored = set(map(id, [*parts, *known]))
-    return sorted((each for each in found if id(each) not in ignored), key=lambda each: type(each).__name__)
+    return sorted((each for each in schedulers if id(each) not in ignored), key=lambda each: type(each).__name__)

@@ -255,7 +255,7 @@ def find_mismatches(headers: Sequence[Header]) -> dict[int, str]:
 
 
 def are_drifting(headers: Sequence[Header]) -> bool:
-    """Return whether the common weights of some sites are on their way to the difference at which one is dropped."""
+    """Return whether the common weights of some sites approach the difference at which one is dropped."""
     return not all(_are_close(headers[0].sample, header.sample, _DRIFT) for header in headers)
 
 

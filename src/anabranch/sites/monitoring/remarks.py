@@ -31,13 +31,14 @@ def list_misplaced(commit: Commit) -> list[str]:
 
 def list_misaligned(commit: Commit, site: str) -> list[str]:
     """Return the IDs of the sites that seem to have the data of `site`, but had another batch at the same place."""
-    own = commit.arrivals[site]
+    site_arrival = commit.arrivals[site]
     return [
         other
         for other, x in commit.arrivals.items()
-        if own.batch_number
-        and (x.data_size, x.data_id, x.batch_number) == (own.data_size, own.data_id, own.batch_number)
-        and abs(x.batch_mark - own.batch_mark) > _MARK_TOLERANCE
+        if site_arrival.batch_number
+        and (x.data_size, x.data_id, x.batch_number)
+        == (site_arrival.data_size, site_arrival.data_id, site_arrival.batch_number)
+        and abs(x.batch_mark - site_arrival.batch_mark) > _MARK_TOLERANCE
     ]
 
 

@@ -76,7 +76,7 @@ class Visit(NamedTuple):
 
 @dataclass
 class Reports:
-    """What the launchers of other sites and that of the host tell each other, by the names of those sites.
+    """The reports between the host's launcher and those of the other sites, by the names of those sites.
 
     Attributes:
         mismatches: The words on each program that differs from the host's.
