@@ -10,6 +10,8 @@ from launched import HERE, UNCHECKED
 from lives import Life, live
 from site_threads import wait_until
 
+from anabranch.sites import Offer
+
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
@@ -84,6 +86,10 @@ def test_friend_waits_for_the_host_and_a_plain_host_there_names_its_checkpoint(l
     life.await_steps("ab")
     assert "site2" in life.start("b", "status").finish()
     host.kill()
+    friend.await_text("The host does not answer")
+    assert "stop `join` with Ctrl-C, and run `anabranch host --take-over" in flatten(
+        life.start("b", "status").finish(1)
+    )
     friend.process.terminate()
     friend.process.wait(60)
     saved = life.read_saved()
@@ -131,6 +137,9 @@ def test_trainer_without_checkpoints_continues_at_the_friend(life, name, strateg
     host.kill()
     words = re.search(r"\n  anabranch (host --take-over .*)", friend.finish(1))[1].split()
     output = flatten(life.start("b", *words, "--listen", "127.0.0.1:0", EPOCHS="400").finish())
+    assert "The job has finished" in output
+    [offer] = life.folder.glob("b/job-*/.anabranch/job-1/offer.json")
+    assert Offer.parse(json.loads(offer.read_text())["offer"]).command[0] == "python"
     assert int(re.search(r"This site resumes from step ([\d,]+)", output)[1].replace(",", "")) > 150
     [result] = [json.loads(path.read_text())[name] for path in life.folder.glob("b/**/result-*.json")]
     assert result["steps"] == 400 * (5 if name == "trainer" else 6)

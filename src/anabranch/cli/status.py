@@ -12,8 +12,9 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.launcher.folder import JobFolder, SiteFolder
+from anabranch.launcher.folder import ROOT, JobFolder, SiteFolder
 from anabranch.launcher.jobs import find_meant_job
+from anabranch.launcher.succession import format_take_over
 from anabranch.sites.log.job import Job
 from anabranch.sites.log.pace import describe_batches
 from anabranch.sites.monitoring.monitor import (
@@ -25,6 +26,7 @@ from anabranch.sites.monitoring.monitor import (
     list_options,
     tabulate_sites,
 )
+from anabranch.sites.transport.relay.dialer import DialError, fetch_status
 from anabranch.sites.transport.relay.reaching import find_token_address
 from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, is_token_file
 from anabranch.utils.command_line import parse_options
@@ -70,7 +72,10 @@ def main(arguments: Sequence[str]) -> int:
     if is_bare and not is_guest and (job := find_meant_job(options.job)):
         return _print_status(_fetch_from_host(job), options)
     if sites:
-        options = dataclasses.replace(options, token_file=_choose_token_file(running or sites))
+        site = _choose_site(running or sites)
+        if site.read_seeds() or site.files.exists():  # Only a job of `host` has these.
+            return _print_status(_fetch_as_guest(site), options)
+        options = dataclasses.replace(options, token_file=str(site.token_file))
     address = options.address or find_token_address(token_file=options.token_file)
     if address is None:
         raise UsageError(
@@ -81,12 +86,12 @@ def main(arguments: Sequence[str]) -> int:
     return _print_status(_fetch_from_relay(relay) if relay else _fetch_from_store(address), options)
 
 
-def _choose_token_file(sites: Sequence[SiteFolder]) -> str:
+def _choose_site(sites: Sequence[SiteFolder]) -> SiteFolder:
     sites = [site for site in sites if site.read_run()] or sites
     if len(sites) > 1:
         commands = " or ".join(f"`anabranch status {shell_quote(site.token_file)}`" for site in sites)
         raise UsageError(f"This folder has joined several jobs. Run {commands}.")
-    return str(sites[0].token_file)
+    return sites[0]
 
 
 def _print_status(status: Status, options: Arguments) -> int:
@@ -95,11 +100,8 @@ def _print_status(status: Status, options: Arguments) -> int:
 
 
 def _fetch_from_host(job: JobFolder) -> Status:
-    token_file = str(job.get_site().token_file)
-    relay = find_relay(find_token_address(token_file=token_file), token_file=token_file)
-    assert relay is not None
     try:
-        return _fetch_from_relay(relay)
+        return _fetch_from_relay(_find_site_relay(job.get_site()))
     except CommunicationError:
         if (record := job.read()).token_file:
             raise
@@ -109,9 +111,28 @@ def _fetch_from_host(job: JobFolder) -> Status:
         raise CommunicationError(f"This folder's job {state}. Its logs are in {job.path}.") from None
 
 
-def _fetch_from_relay(relay: Relay) -> Status:
-    from anabranch.sites.transport.relay.dialer import DialError, fetch_status
+def _fetch_as_guest(site: SiteFolder) -> Status:
+    relay = _find_site_relay(site)
+    try:
+        return asyncio.run(fetch_status(relay, _SECONDS))
+    except DialError as error:
+        advice = "This site has no unfinished job."
+        if site.read_run():
+            stop = "stop `join` with Ctrl-C, and " if site.is_running() else ""
+            advice = f"If it is gone for good, {stop}run `{format_take_over(site)}`."
+        if (site.files / ROOT).exists():
+            advice = f"If you have taken the job over, run `anabranch status` in {site.files}."
+        raise CommunicationError(f"The host at {relay} does not answer: {error}. {advice}") from None
 
+
+def _find_site_relay(site: SiteFolder) -> Relay:
+    token_file = str(site.token_file)
+    relay = find_relay(find_token_address(token_file=token_file), token_file=token_file)
+    assert relay is not None
+    return relay
+
+
+def _fetch_from_relay(relay: Relay) -> Status:
     try:
         return asyncio.run(fetch_status(relay, _SECONDS))
     except DialError as error:

@@ -1,6 +1,7 @@
 """The questions of a friend's launcher to the host: the job's seeds, and whether the job is still the same."""
 
 import asyncio
+import math
 import signal
 import threading
 import time
@@ -26,6 +27,7 @@ from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 
 _POLL_SECONDS = 2.0  # The host's own program takes longer to start.
 _RETRY_SECONDS = 1.0
+_ADVICE_SECONDS = 5.0
 
 
 def store_seeds(site: SiteFolder, token: Token) -> None:
@@ -88,15 +90,28 @@ class HostWatch:
         self.relay = relay
         self._site = site
         self._is_outdated = False
+        self._away_since = time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._follow, daemon=True, name="anabranch host watch").start()
 
     def stop_if_needed(self, command: Command) -> None:
         """Ask `command` to stop if it is too late for the job, or runs a version that the host no longer offers."""
         self.command = command
+        self._advise_wait(command)
         if not command.is_stopping and (self._is_outdated or (self.is_finished and not command.has_joined)):
             self.has_stopped_site = self._is_outdated
             command.send_signal(signal.SIGTERM)
+
+    def _advise_wait(self, command: Command) -> None:
+        """Say once in each absence of the host how a site that has trained can do without it."""
+        if not self.is_away:
+            self._away_since = time.monotonic()
+        elif time.monotonic() - self._away_since > _ADVICE_SECONDS and command.hosted.has_receipt("unfinished"):
+            self._away_since = math.inf
+            say(
+                f"The host does not answer, so this site waits for up to {read_join_seconds():,.0f} s. If the host is "
+                "gone for good, press Ctrl-C. This site then saves, and prints the command that continues the job here."
+            )
 
     def close(self) -> None:
         """End the thread."""

@@ -332,6 +332,7 @@ class _Host:
                 site.delete_copies()
             if self._record.site_folder:
                 self._own.forget_job()
+                say(f"The job has finished. Its results are in {Path.cwd()}.")
         return code
 
     def _name_other_sites(self, count: int) -> list[str]:
@@ -383,9 +384,12 @@ class _Host:
             )
         if count and is_wsl():
             say(describe_wsl_port(self._local_address.rpartition(":")[2]))
+        token_file = self._folder.get_site().token_file
+        if self._record.site_folder:  # The user's terminal is still in the folder of `join`.
+            token_file = token_file.resolve()
         say(
             f"`anabranch status` shows the job, and so does a browser at {self._local_address}. Accept its "
-            f"certificate, and give the text of {self._folder.get_site().token_file} as the password."
+            f"certificate, and give the text of {token_file} as the password."
         )
 
     def _describe_trial(self, sites: int) -> None:

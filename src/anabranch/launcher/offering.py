@@ -10,7 +10,7 @@ from pathlib import Path
 from anabranch.errors import UsageError
 from anabranch.launcher.check import run_check
 from anabranch.launcher.credentials import list_secret_arguments
-from anabranch.launcher.folder import JobFolder, JobRecord
+from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import shorten, shorten_command
 from anabranch.launcher.sending import choose_files, format_files
@@ -70,8 +70,9 @@ def offer_job(
     old = earlier.offer if earlier else Offer(())
     outputs = report.outputs if report else ()
     seen = report.accesses if report else None
+    command = _find_typed_command(record)
     shared = choose_files(
-        record.command, sent, earlier, outputs, sends_nothing=record.sends_nothing, seen=seen, withdrawn=withdrawn
+        command, sent, earlier, outputs, sends_nothing=record.sends_nothing, seen=seen, withdrawn=withdrawn
     )
     old = replace(old, files=[x for x in old.files if not any(map(Path(x.name).is_relative_to, shared.withdrawn))])
     variables = {name: os.environ[name] for name in record.variables if name in os.environ}
@@ -102,6 +103,12 @@ def offer_job(
             f"The command has what looks like a credential in {escape_unprintable(format_name_list(names))}, and every "
             "site gets the command. To keep it here, stop the job, and put it in an environment variable."
         )
+
+
+def _find_typed_command(record: JobRecord) -> Sequence[str]:
+    """Return the job's command. After --take-over, that is without the path at which `join` has found its program."""
+    run = SiteFolder(Path(record.site_folder)).read_run() if record.site_folder else None
+    return run.offer.command if run and run.offer and run.command == record.command else record.command
 
 
 def check_length(command: Sequence[str]) -> None:

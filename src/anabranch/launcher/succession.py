@@ -16,7 +16,8 @@ def advise_take_over(site: SiteFolder) -> None:
     """Print the command with which `site` continues as the host, if it has anything to continue from."""
     if site.has_state():
         say(
-            f"{_describe_state(site)} If the host is gone for good, this continues the job here:", _format_command(site)
+            f"{_describe_state(site)} If the host is gone for good, this continues the job here:",
+            format_take_over(site),
         )
 
 
@@ -68,5 +69,6 @@ def _describe_state(site: SiteFolder) -> str:
     return f"This site has saved step {saved.step:,} in {os.path.relpath(saved.path)}."
 
 
-def _format_command(site: SiteFolder) -> str:
+def format_take_over(site: SiteFolder) -> str:
+    """Return the command with which `site` continues its job as the host."""
     return format_command(["anabranch", "host", "--take-over", site.path.name])

@@ -297,7 +297,7 @@ class SplitFeed(Feed):
         if order.is_reshuffled:
             text += " They shuffle in an order of their own, which changes the result as another seed would."
         if source.is_opaque:
-            text += " The loader shows only finished batches, so each site loads the whole batch, and keeps its part."
+            text += " This loader does not show its examples, so each site loads the whole batch, and keeps its part."
         if recipe.batch != proposal.batch:
             text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
         if own_checksum != recipe.checksum % SEEDS:

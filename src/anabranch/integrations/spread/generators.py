@@ -83,8 +83,8 @@ class SiteGenerators:
         if seeds and not is_by_launcher and membership.processes.rank == 0:
             announce(
                 f"Another site has the same random seed ({format_name_list([*seeds])}). This one has mixed its name "
-                "into the seed, so that it has its own noise, dropout and augmentation. Draw what must be equal before "
-                "spread, and restore a saved random state after it."
+                "into the seed, so that it has its own noise, dropout and augmentation. In a loop of your own, draw "
+                "what must be equal before spread, and restore a saved random state after it."
             )
 
     def keep_apart(self, step: int) -> None:
