@@ -153,7 +153,7 @@ def draw(rows: list[tuple[Row, Measured]], path: Path) -> None:
         for index, (title, color) in enumerate(zip(speedups, (BLUE, REFERENCE_COLOR, "#BBBBBB"), strict=True)):
             places = [number + 0.27 * (index - 1) for number in range(len(rows))]
             bars = axes.bar(places, speedups[title], 0.25, color=color, label=title)
-            axes.bar_label(bars, fmt="%.1f", padding=2)
+            axes.bar_label(bars, fmt="%.2f", padding=2)
         axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0, label="one machine")
         axes.set_xticks(
             range(len(rows)), [f"{row.mbit:,.0f} Mbit/s\n(ours: {measured.choices})" for row, measured in rows]
