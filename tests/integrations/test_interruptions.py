@@ -376,7 +376,7 @@ def test_wait_leaves_out_the_time_for_which_its_process_slept():
 
 @ignore_notices
 @pytest.mark.parametrize("is_granted", [True, False])
-def test_site_keeps_its_machine_awake_while_it_trains_if_the_system_allows_it(is_granted, relay, monkeypatch):
+def test_site_keeps_its_machine_awake_while_it_trains_if_the_system_allows_it(is_granted, relay, monkeypatch, caplog):
     def count_locks():
         return sum(thread.name == "anabranch wake lock" for thread in set(threading.enumerate()) - earlier)
 
@@ -386,6 +386,8 @@ def test_site_keeps_its_machine_awake_while_it_trains_if_the_system_allows_it(is
 
     earlier, counts = set(threading.enumerate()), []
     monkeypatch.setenv("WAKEPY_FAKE_SUCCESS" if is_granted else "WAKEPY_FORCE_FAILURE", "1")
-    train(relay, "east", watch)
+    with caplog.at_level("INFO"):
+        train(relay, "east", watch)
     assert counts[-1] == is_granted
     wait_until(lambda: not count_locks())
+    assert not [record for record in caplog.records if record.name.startswith("wakepy")]

@@ -24,6 +24,7 @@ _REMEDIES = {
     "name 'replica' is not defined": "Write replica = anabranch.spread(model, optimizer) before that line.",
     "name 'anabranch' is not defined": "Add the line `import anabranch` to the script.",
 }
+_SHOWN_CHARACTERS = 120
 _QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
 
 
@@ -90,7 +91,7 @@ def run_check(
         with closing(ProgressLine()) as line:
             while (code := command.poll()) is None and not hosted.has_receipt("checked"):
                 doing = Progress.read(hosted).doing or " ".join(["starting.", *read_last_lines(log, 1)])
-                line.show(f"Checking, {line.seconds:.0f} s: {doing}")
+                line.show(f"Checking, {line.seconds:.0f} s: {doing[:_SHOWN_CHARACTERS]}")
                 time.sleep(TICK_SECONDS)
         report = CheckReport.read(hosted)
         command.stop()

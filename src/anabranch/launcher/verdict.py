@@ -32,7 +32,7 @@ def without_measurements(report: CheckReport) -> CheckReport:
     """Return `report` for the program as it is written, which lacks any rule that the check has found for it."""
     if report.unruled_difference is None or report.verdict == "different":
         return replace(report, unruled_difference=None)
-    cause = "Its parts add up in another way than the loss shows."
+    cause = "An unchecked job cannot tell from this loss how to weight them."
     return replace(report, verdict="different", difference=report.unruled_difference, cause=cause)
 
 

@@ -37,6 +37,9 @@ def _hold(released: threading.Event) -> None:
     try:
         from wakepy import keep  # A light installation may lack it.
 
+        # Its long accounts of a refusal would fill the log of a program that logs at INFO.
+        if (wakepy_logger := logging.getLogger("wakepy")).level == logging.NOTSET:
+            wakepy_logger.setLevel(logging.WARNING)
         with keep.running(on_fail="pass") as mode:
             if not mode.active:
                 _logger.debug("This system does not let programs keep it awake.")

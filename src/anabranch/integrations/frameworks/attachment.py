@@ -29,6 +29,8 @@ from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, check_strategy_form
+from anabranch.utils.files import make_folder
+from anabranch.utils.hosted_site import note_checkpoint
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import iter_file_bytes, write_tensors
@@ -341,13 +343,18 @@ class Attachment:
         return self.is_active or self._final_state is not None
 
     def save(self, path: Path) -> None:
-        """Write this rank's strategy and optimizer state to a safetensors file, without copying it. Collective.
+        """Write this rank's strategy and optimizer state to a file in a checkpoint, without copying it. Collective.
 
         A framework's own checkpoint holds only rank 0's state. Call this while the module has the synchronized weights
-        that the framework saves.
+        that the framework saves. It returns once all ranks have written their files.
         """
         with torch.no_grad(), ExitStack() as views:
-            write_tensors(path, self._collect(views))
+            tensors = self._collect(views)
+            with self.connect() as comm:  # Through it, the other ranks learn of a failed write.
+                note_checkpoint(path.parent)
+                make_folder(path.parent)
+                write_tensors(path, tensors)
+                comm.barrier()
 
     def serialize(self) -> bytearray:
         """Return the content of the file that `save` would write. Collective."""

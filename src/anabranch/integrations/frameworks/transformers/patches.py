@@ -21,8 +21,7 @@ from anabranch.integrations.frameworks.ddp_sites import DDPSite
 from anabranch.integrations.spread.interface import Spread
 from anabranch.integrations.spread.progress import LoopProgress
 from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.utils.files import make_folder
-from anabranch.utils.hosted_site import note_checkpoint, note_saved
+from anabranch.utils.hosted_site import note_saved
 from anabranch.utils.status import logger
 
 
@@ -110,11 +109,7 @@ class _Saving:
         trainer = self._trainer
         folder = Path(get_output_folder(trainer, self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
         with attachment.aborting():
-            note_checkpoint(folder)
-            make_folder(folder)
             attachment.save(get_state_path(folder, attachment.rank))
-            with attachment.connect() as comm:
-                comm.barrier()
         return folder
 
 
