@@ -300,11 +300,11 @@ def test_token_tries_its_addresses_and_shows_its_secret_to_no_other_certificate(
         token = host.token.with_hosts(f"127.0.0.3,127.0.0.2,127.0.0.1:{host.port}")
         assert Token.parse(token.reveal(), "") == token
         assert find_token_address(token=token.reveal()) == f"https://127.0.0.1:{host.port}"
-        join("--yes", token=token)
         output = join(code=2, token=token.with_hosts(f"127.0.0.3,127.0.0.2:{host.port}"))
         assert "Another coordinator answers there" in output
+        assert "--address HOST:" in join(code=2, token=token.with_hosts(f"127.0.0.3,[::1]:{host.port}"))
+        join("--yes", token=token)  # From now on, the site would wait for its host.
         assert "unknown" not in stranger._refusals
-    assert "--address HOST:" in join(code=2, token=token.with_hosts(f"127.0.0.3,[::1]:{host.port}"))
 
 
 @pytest.mark.parametrize("address", [None, "hub.example.org:29400"])

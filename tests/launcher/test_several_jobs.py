@@ -39,8 +39,10 @@ def test_changed_command_cannot_choose_among_two_unfinished_jobs(jobs):
         choose_job(["train", "9"], None, is_new=False, may_change=True)
 
 
-@pytest.mark.parametrize(("theirs", "names_precision"), [("bfloat16 [4]", True), ("float32 [5]", False)])
-def test_refusal_names_the_precision_only_if_that_differs(theirs, names_precision):
+@pytest.mark.parametrize(
+    ("theirs", "names_precision"), [("bfloat16 [4]", True), ("float32 [5]", False), ("float64 [4]", False)]
+)
+def test_refusal_names_bfloat16_only_if_one_site_lacks_it(theirs, names_precision):
     differences = {"the parameter a": f"the parameter a is float32 [4] here, but {theirs} in the job"}
     assert ("same precision" in explain_differences(differences, {})) == names_precision
 

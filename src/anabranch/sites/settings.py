@@ -226,8 +226,13 @@ def explain_differences(differences: Mapping[str, str], remedies: Mapping[str, s
     general = "Give all sites the same model, strategy and options"
     advice = [
         _PRECISION_REMEDY
-        if len(set(_FLOAT_TYPE.findall(phrase))) > 1
+        if _is_about_bfloat16(phrase)
         else next((x for start, x in remedies.items() if name.startswith(start)), general)
         for name, phrase in differences.items()
     ]
     return ". ".join(["; ".join(phrases), *dict.fromkeys(advice)])
+
+
+def _is_about_bfloat16(phrase: str) -> bool:
+    types = set(_FLOAT_TYPE.findall(phrase))
+    return len(types) > 1 and "bfloat16" in types
