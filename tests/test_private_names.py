@@ -231,8 +231,10 @@ def test_gradient_scaler():
     optimizer, weight = torch.optim.SGD(module.parameters(), 1), module.weight.item()
     scaler.scale(module(torch.ones(1))).backward()
     assert compat.get_inverse_scale(scaler) == 0.25
+    assert not compat.is_unscaled(scaler, [optimizer])
     for _ in range(2):
         assert not compat.unscale_gradients(scaler, optimizer, allow_float16=False)
+    assert compat.is_unscaled(scaler, [optimizer])
     assert flatten_gradient(module).tolist() == [1, 1]
     compat.report_overflow(scaler, optimizer)
     scaler.step(optimizer)

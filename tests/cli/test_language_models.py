@@ -99,7 +99,7 @@ def test_splits_are_consecutive_parts_of_the_text(book, options):
         (b"x" * 99, "a.jsonl.zst", [], "Decompress it"),
         (None, "a.txt", [], "is not an existing file"),
         (b"x" * 99, "a.txt", ["--scale", "standard"], "--scale cannot be used"),
-        (b"x" * 99, "a.txt", ["--test-fraction", "1"], "--test-fraction must be above 0"),
+        (b"x" * 99, "a.txt", ["--test-fraction", "1"], "--test-fraction must be at least 0"),
         (b"x" * 99, "a.txt", ["--model", "gpt:width=30"], "not divisible by its 4 heads"),
         (b"x" * 99, "a.txt", ["--model", "gpt:depth=3"], "Invalid size 'depth=3'"),
         (b"x" * 99, "a.txt", ["--model", "gpt:context=1"], "context of 2 or more"),
