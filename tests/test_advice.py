@@ -61,6 +61,7 @@ LANGUAGE_DATA = ("data/tokens", "data/formats/token_", "data/formats/plain_text"
 FOREIGN_FLAGS = {
     *("--nproc-per-node", "--nnodes", "--standalone", "--local-addr", "--rdzv-backend", "--rdzv-endpoint"),  # torchrun
     "--to",  # jupyter nbconvert
+    "--bf16",  # transformers
     *("--with-ft", "--allow-run-as-root"),  # Open MPI
     *("--mpi", "--signal", "--exclusive", "--gpus-per-node", "--ntasks-per-node"),  # Slurm
     *("--job-name", "--open-mode", "--requeue", "--time"),  # Slurm

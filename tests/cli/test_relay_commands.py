@@ -130,9 +130,7 @@ def test_status_of_a_bare_store_shows_the_round_and_a_site_that_has_gone(capsys)
     with pytest.raises(Crash):
         train(coordinator := Coordinator(), 0, min_replicas=1, before_step=crash)
     assert main(["status", coordinator.address]) == 0
-    assert re.fullmatch(
-        r"Round 2, 1 site\. site step loss tokens/s share link state 0 .* silent Options: .*", read_output(capsys)
-    )
+    assert re.fullmatch(r"Round 2, 1 site\. site step share state 0 8 100% silent Options: .*", read_output(capsys))
 
 
 def test_status_fits_a_terminal_and_escapes_what_sites_send():
@@ -146,8 +144,8 @@ def test_status_fits_a_terminal_and_escapes_what_sites_send():
     assert max(map(len, lines)) <= 80
     assert all(line.isprintable() for line in lines)
     text = " ".join(" ".join(lines).split())
-    assert "1,234,567 2.346 1,500,000 - 800 Mbit/s trains" in text
-    assert "1,234,567 2.346 0 - 800 Mbit/s waits for 1 more to join" in text
+    assert "1,234,567 2.346 1,500,000 800 Mbit/s trains" in text
+    assert "1,234,567 2.346 0 800 Mbit/s waits for 1 more to join" in text
 
 
 @pytest.mark.parametrize(
