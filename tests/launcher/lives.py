@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from launched import HERE, PYTHON, Run
 from site_threads import wait_until
+from time_limits import scale_timeout
 
 from anabranch.launcher.folder import SiteFolder
 
@@ -145,7 +146,7 @@ class RandomLife(Life):
                 run.kill()
             else:
                 run.process.send_signal(signal.SIGINT if event == "Ctrl-C" else signal.SIGHUP)
-                run.process.wait(60)
+                run.process.wait(scale_timeout(60))
         assert event == "kill" or self.read_saved() >= before
         self._last_output = self._open[machine][-1].output
         self._open[machine] = []

@@ -9,6 +9,7 @@ import pytest
 from launched import HERE, UNCHECKED
 from lives import Life, live
 from site_threads import wait_until
+from time_limits import scale_timeout
 
 from anabranch.sites import Offer
 
@@ -91,7 +92,7 @@ def test_friend_waits_for_the_host_and_a_plain_host_there_names_its_checkpoint(l
         life.start("b", "status").finish(1)
     )
     friend.process.terminate()
-    friend.process.wait(60)
+    friend.process.wait(scale_timeout(60))
     saved = life.read_saved()
     output = flatten(life.start("b", "join", token, ANABRANCH_JOIN_SECONDS="2").finish(1))
     assert f"This site has saved step {saved}" in output

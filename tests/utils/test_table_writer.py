@@ -55,7 +55,7 @@ def test_failure_in_a_later_chunk_keeps_the_old_file(name, tmp_path):
 
 def test_unavailable_formats_are_rejected(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(UsageError, match=r"pip install 'anabranch\[parquet\]'"):
+    with pytest.raises(UsageError, match=r"pip install pyarrow$"):
         write_table([TABLE], tmp_path / "t.parquet")
     with pytest.raises(UsageError, match=r"ends in \.csv or \.parquet"):
         write_table([TABLE], tmp_path / "t.xlsx")

@@ -64,7 +64,7 @@ def test_model_weights_file_raises_data_error(tmp_path: Path) -> None:
 
 def test_missing_h5py_raises_with_install_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "h5py", None)
-    with pytest.raises(UsageError, match=r"^Reading .*a\.h5 requires h5py\. .* pip install 'anabranch\[hdf5\]'$"):
+    with pytest.raises(UsageError, match=r"^Reading .*a\.h5 requires h5py\. .* pip install h5py$"):
         read_hdf5(tmp_path / "a.h5")
 
 

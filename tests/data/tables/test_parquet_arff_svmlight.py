@@ -118,7 +118,7 @@ def test_named_parquet_index_is_ignored_unless_selected_as_labels(tmp_path: Path
 
 def test_missing_pyarrow_raises_with_install_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(UsageError, match=r"requires pyarrow\. Install it with: pip install 'anabranch\[parquet\]'"):
+    with pytest.raises(UsageError, match=r"requires pyarrow\. Install it with: pip install pyarrow$"):
         read_parquet(tmp_path / "table.parquet")
 
 
