@@ -198,6 +198,7 @@ def offer(tmp_path, monkeypatch):
             replace(record, **changes),
             None,
             (),
+            (),
             may_change=may_change,
             may_check=True,
             allows_other_steps=False,
