@@ -33,7 +33,7 @@ def run_transformers(folder, site, on_forward, *, resumes=False):
     model, callback = Model(on_forward), SpreadCallback("allreduce", **site)
     try:
         transformers.Trainer(model, arguments, train_dataset=[{"x": x} for x in ROWS], callbacks=[callback]).train(
-            resume_from_checkpoint=str(folder / "checkpoint-4") if resumes else None
+            resume_from_checkpoint=str(next(folder.glob("checkpoint-*"))) if resumes else None
         )
     finally:
         callback._attachment.abort(Crash())  # as the end of its process would
@@ -78,14 +78,15 @@ def make_site(tmp_path):
 
 @pytest.mark.parametrize("run", [run_transformers, run_lightning])
 @pytest.mark.parametrize("place", ["first microbatch", "second microbatch", "wait"])
-def test_trainer_resumes_from_the_step_before_its_error(run, place, make_site, tmp_path, monkeypatch):
+@pytest.mark.parametrize("steps", [4, 5])  # The sixth step ends an epoch.
+def test_trainer_resumes_from_the_step_before_its_error(run, place, steps, make_site, tmp_path, monkeypatch):
     def fail(*_):
         monkeypatch.undo()
         raise Crash
 
     def count():
         passes.append(None)
-        if len(passes) == (9 if place == "first microbatch" else 10):
+        if len(passes) == 2 * steps + (1 if place == "first microbatch" else 2):
             monkeypatch.setattr(system.System, "wait", fail) if place == "wait" else fail()
 
     passes = []
@@ -93,7 +94,7 @@ def test_trainer_resumes_from_the_step_before_its_error(run, place, make_site, t
         run(tmp_path / "failed", make_site(), count)
     passes = [None] * 100
     resumed = run(tmp_path / "failed", make_site(), count, resumes=True)
-    assert len(passes) == 100 + 16
+    assert len(passes) == 100 + 2 * (12 - steps)
     torch.testing.assert_close(resumed, run(tmp_path / "whole", make_site(), int))
 
 

@@ -227,7 +227,7 @@ def test_job_of_an_earlier_release_gets_no_seed_and_follows_its_files_as_before(
     stored = json.loads(path.read_text())
     content = {name: json.loads(stored["offer"])[name] for name in ("command", "files", "data_arguments", "versions")}
     path.write_text(json.dumps(stored | {"format": 1, "offer": json.dumps(content | {"format": 1})}))
-    assert JobFolder(1).read_shared().offer == first
+    assert JobFolder(1).read_shared().offer == replace(first, edition="")
     (tmp_path / "train.py").write_text("new")
     assert (offer(**older).seed, offer(**older).digest != first.digest) == (None, True)
 

@@ -97,6 +97,9 @@ class LightningSite:
 
     def _save_checkpoint(self, folder: str) -> str:
         path = f"{folder}/interrupted.ckpt"
+        progress = self._epoch.batch_progress
+        if progress.current.processed < progress.current.ready:
+            progress.is_last_batch = False  # Otherwise Lightning would resume after the unfinished batch.
         self._trainer.save_checkpoint(path)
         return path
 
