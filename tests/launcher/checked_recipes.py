@@ -48,6 +48,8 @@ def mask_at_random(examples):
 model = nn.Sequential(nn.Linear(8, 64), nn.Tanh(), DropPath() if "drop-path" in options else nn.Identity())
 model.append(nn.Linear(64, 8))
 reference = copy.deepcopy(model).requires_grad_(False)
+if "pretrained" in options:
+    model.insert(2, nn.Dropout()).eval()
 
 
 def fit(x):
@@ -105,6 +107,7 @@ LOSSES = {
     "noisy-negatives": lambda x, _: contrast(x + 3 * torch.randn_like(x)),
     "root-of-masked-mean": lambda x, _: denoise_masked(x),
     "numpy-sums": lambda x, _: denoise(x, draw_with_numpy(x)) * len(x) + model(x).abs().sum() * 0.01,
+    "only-in-training": lambda x, _: contrast(x) if model.training else fit(x),
     "fourth-batch": lambda x, number: contrast(x) if number % 4 == 3 else fit(x),
     "last-batches": lambda x, number: contrast(x) if number >= LENGTH - 2 else fit(x),
     "reference": lambda x, _: compare_with_reference(x, 10),
@@ -121,6 +124,7 @@ steps = 0
 for _ in range(60):
     for index, (x, numbers) in enumerate(loader):
         assert index < len(loader)
+        model.train()
         LOSSES[name](x, int(numbers[0])).backward()
         if (index + 1) % accumulation and index + 1 < len(loader):
             continue

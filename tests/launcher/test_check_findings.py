@@ -50,6 +50,14 @@ def test_noise_that_lines_up_leaves_only_rounding(recipe, check):
 
 
 @starts_processes
+def test_model_that_arrives_in_evaluation_mode_is_compared_as_it_trains(check):
+    report = check(*RECIPE, "plain", "pretrained")
+    assert (report.verdict, report.has_dropout, report.has_noise) == ("same", True, False), report
+    report = check(*RECIPE, "only-in-training", "pretrained")
+    assert (report.verdict, report.batches) == ("different", 1), report
+
+
+@starts_processes
 @pytest.mark.parametrize(
     "recipe",
     ["numpy", "sorted", *map(rarely, ("global-numpy", "doubled", "mixup", "sampled-negatives", "asserted-noise"))],

@@ -211,7 +211,7 @@ class CheckedFeed(SplitFeed):
         seconds = (self._ended or self._read_clock()) - self._began
         batches = max([1, *self._drawn.values()])
         self._stop_altering()
-        self._preserving.close()
+        self._undo_step()
         draws = self._aligner.take_draws()
         is_irregular = self._is_at_edge and self._usual_batches not in (0, batches)
         self._retakes = self._retakes + 1 if is_irregular and self._retakes < _MAX_RETAKES else 0
@@ -257,11 +257,22 @@ class CheckedFeed(SplitFeed):
         rules = RULES[self._declared][1:]
         self.course.comparer.other_rules = [x for x in rules if is_divided or x is not Parts.DIVIDED]
 
+    def _undo_step(self) -> None:
+        """Restore the module, except for the modes that the loop has set.
+
+        A pretrained model arrives in evaluation mode, which a trainer turns off only within its first step.
+        """
+        is_silenced = self._request.is_compared and self._request.is_silenced
+        modes = [] if is_silenced else [(part, part.training) for part in self._module.modules()]
+        self._preserving.close()
+        for part, is_training in modes:
+            part.training = is_training
+
     def _restore_weights(self) -> None:
         """Give a compared step the weights that it has asked for, whatever has happened to them since."""
         if not (self._request.is_compared or self._request.is_undone):
             return
-        self._preserving.close()
+        self._undo_step()
         self._preserving.enter_context(preserving(self._module, on_host=True))
         self._shift.apply(self._request.distance)
         if self._altering:  # Restoring the module has turned its dropout on.
