@@ -39,12 +39,12 @@ def test_changed_command_cannot_choose_among_two_unfinished_jobs(jobs):
         choose_job(["train", "9"], None, is_new=False, may_change=True)
 
 
-@pytest.mark.parametrize(
-    ("theirs", "names_precision"), [("bfloat16 [4]", True), ("float32 [5]", False), ("float64 [4]", False)]
-)
-def test_refusal_names_bfloat16_only_if_one_site_lacks_it(theirs, names_precision):
+@pytest.mark.parametrize("theirs", ["bfloat16 [4]", "float16 [4]", "float32 [5]", "float64 [4]"])
+def test_refusal_names_bfloat16_only_if_one_site_lacks_it(theirs):
     differences = {"the parameter a": f"the parameter a is float32 [4] here, but {theirs} in the job"}
-    assert ("same precision" in explain_differences(differences, {})) == names_precision
+    refusal = explain_differences(differences, {})
+    assert ("same precision" in refusal) == ("float32" not in theirs)
+    assert ("lacks bfloat16" in refusal) == ("bfloat16" in theirs)
 
 
 def test_site_in_wsl_is_told_that_windows_may_sleep(monkeypatch):

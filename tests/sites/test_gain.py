@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.sites.log import step_clock
+from anabranch.sites.log.gain import Gain, describe_gain
 from anabranch.sites.log.job import Commit
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.log.verdicts import Arrival
@@ -100,6 +101,14 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     )
     assert meter.take_warning() == ""
     assert "roughly 1.50 times" in describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
+
+
+@pytest.mark.parametrize(
+    ("saved", "words"),
+    [(-0.3, "and lost less than a second."), (0.3, "and saved less than a second."), (-4, "lost 4 s.")],
+)
+def test_gain_of_a_short_job_is_not_rounded_to_nothing(saved, words):
+    assert words in describe_gain(Gain(10, saved, "a", is_bound=True))
 
 
 @pytest.mark.parametrize(

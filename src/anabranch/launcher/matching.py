@@ -1,4 +1,4 @@
-"""The test that another site's copy of a program computes what the host's does, and what both are told of it."""
+"""The test that another site's copy of a program computes what the host's does, and its report to both."""
 
 import asyncio
 import hashlib
@@ -30,7 +30,7 @@ def match_program(
     """Run `command` briefly in `folder`, unless that has been done for this `offer`, and compare it with the host's.
 
     Raises:
-        UsageError: It differs. The host at `relay` has then been told.
+        UsageError: It differs. The host at `relay` has then received a report.
         CheckFailed: It has failed before its first step, or was stopped.
     """
     host = Fingerprint.parse(offer.fingerprint)

@@ -61,9 +61,9 @@ def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     if report.verdict == "hidden":
         first_line = _HIDDEN
         size = (
-            "The recipe's random numbers could not be lined up between a batch and its parts. Repeating a batch "
-            f"changes its gradient by {_format_fraction(report.noise)}, and dividing it by {difference}. Only more "
-            f"than {_format_fraction(report.limit)}, or a clearly unequal length, would have shown."
+            f"Training is random here: the same batch gives gradients that differ by {_format_fraction(report.noise)}. "
+            f"Dividing the batch changed its gradient by {difference}, which that noise can explain. An error would "
+            f"have shown only above {_format_fraction(report.limit)}, or if it clearly changed the gradient's length."
         )
     else:
         batches = "one batch" if report.batches == 1 else f"{report.batches} batches"

@@ -753,11 +753,11 @@ class Membership:
                 self._awaited = missing if self._members else ""
                 show = self._warn if self.protocol.watcher.list_stalled() else self._report
                 show(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
-                if self.protocol.client.status.missing:
+                if self.protocol.client.status.missing and not is_hosted():
                     least = self.settings.count_needed(self.protocol.client.job or Job())
                     kind = "min" if least == self.settings.min_replicas else "start"
-                    option = "" if is_hosted() else f" (--{kind}-sites, or {kind}_sites in Python)"
-                    self._report(f"The job needs {format_count(least, 'site')}{option}.")
+                    option = f"--{kind}-sites, or {kind}_sites in Python"
+                    self._report(f"The job needs {format_count(least, 'site')} ({option}).")
                 if saves:
                     self._hooks.save()
             else:

@@ -33,10 +33,8 @@ _MIN_SITES = "min_sites"
 _MIN_SITES_REMEDY = "To change that number, stop all sites, and resume them with the new one"
 _SIZE = "the number of processes per site"
 _FLOAT_TYPE = re.compile(r"\b(b?float\d+) \[")
-_PRECISION_REMEDY = (
-    "The trained weights need the same precision at all sites. If a card lacks bfloat16, start the job without that, "
-    "as with bf16=False or --bf16 false. A frozen base may have any precision"
-)
+_PRECISION_REMEDY = "The trained weights need the same precision at all sites, while a frozen base may have any"
+_BFLOAT16_REMEDY = "If a card lacks bfloat16, start the job without that, as with bf16=False or --bf16 false"
 _SIZE_REMEDY = (
     "Sites can differ in size only if each shards all parameters by rows, as fully_shard does, or none. Under tensor "
     "parallelism, allreduce without a relay or an outer_optimizer, give all sites the same processes"
@@ -225,14 +223,15 @@ def explain_differences(differences: Mapping[str, str], remedies: Mapping[str, s
         phrases.append(f"the parameters have {format_count(len(omitted), 'more difference')}")
     general = "Give all sites the same model, strategy and options"
     advice = [
-        _PRECISION_REMEDY
-        if _is_about_bfloat16(phrase)
-        else next((x for start, x in remedies.items() if name.startswith(start)), general)
+        _advise_on_precision(phrase) or next((x for start, x in remedies.items() if name.startswith(start)), general)
         for name, phrase in differences.items()
     ]
     return ". ".join(["; ".join(phrases), *dict.fromkeys(advice)])
 
 
-def _is_about_bfloat16(phrase: str) -> bool:
+def _advise_on_precision(phrase: str) -> str:
+    """Return the remedy for a `phrase` that names two floating-point types, and "" for any other."""
     types = set(_FLOAT_TYPE.findall(phrase))
-    return len(types) > 1 and "bfloat16" in types
+    if len(types) < 2:
+        return ""
+    return f"{_PRECISION_REMEDY}. {_BFLOAT16_REMEDY}" if "bfloat16" in types else _PRECISION_REMEDY

@@ -22,7 +22,7 @@ class Noise(Enum):
 
 
 class Draws(Flag):
-    """The fate of the random numbers of a step."""
+    """The treatment of the random numbers of a step."""
 
     NONE = 0
     ANY = auto()  # It has drawn some.

@@ -214,7 +214,7 @@ class ElasticOptions:
             announce(f"Site {name} prepares to {'join' if job else 'start'} the job.")
         membership = options._open(coordinator, name, processes, inspection, strategy)
         undo.callback(membership.close)
-        generators = SiteGenerators(membership)
+        generators = SiteGenerators(membership, is_trainer=self.plan.is_offer)
         while membership.settings.is_fixed:
             with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
                 comm = undo.enter_context(membership.connect_fixed(lambda: State(0, {})))

@@ -21,13 +21,18 @@ from anabranch.utils.status import announce
 _TORCH = "torch"
 _NUMPY = "NumPy"
 _PYTHON = "Python"
+_LOOP_ADVICE = " Draw what must be equal before spread, and restore a saved random state after it."
 
 
 class SiteGenerators:
-    """The global random number generators of a site that is about to enter the job of `membership`."""
+    """The global random number generators of a site that is about to enter the job of `membership`.
 
-    def __init__(self, membership: Membership) -> None:
+    The user of a site that `is_trainer` has not called `spread`, and so gets no advice on that.
+    """
+
+    def __init__(self, membership: Membership, *, is_trainer: bool = False) -> None:
         self._membership = membership
+        self._is_trainer = is_trainer
         hosted = HostedSite.read() if is_hosted() else None
         self._job_seed = hosted.seed if hosted else None
         self._device = torch.device("cpu")
@@ -81,10 +86,10 @@ class SiteGenerators:
         self._seed(seeds)
         is_by_launcher = is_unseeded if _TORCH in seeds else self._job_seed is not None
         if seeds and not is_by_launcher and membership.processes.rank == 0:
+            advice = "" if self._is_trainer else _LOOP_ADVICE
             announce(
                 f"Another site has the same random seed ({format_name_list([*seeds])}). This one has mixed its name "
-                "into the seed, so that it has its own noise, dropout and augmentation. In a loop of your own, draw "
-                "what must be equal before spread, and restore a saved random state after it."
+                f"into the seed, so that it has its own noise, dropout and augmentation.{advice}"
             )
 
     def keep_apart(self, step: int) -> None:

@@ -50,7 +50,11 @@ def describe_gain(gain: Gain, *, is_running: bool = False) -> str:
     bound = "roughly " if gain.is_bound else ""
     verb = "saved" if gain.saved >= 0 else "lost"
     comparison = f"{bound}{gain.speed_up:.2f} times as fast as {gain.fastest} alone"
+    time = format_time_span(abs(gain.saved))
+    if abs(gain.saved) < 1:
+        time = "less than a second"
+    elif gain.saved > 0 and not is_running:
+        time = f"{bound}{time}"
     if is_running:
-        return f"The sites are {comparison}, and have {verb} {format_time_span(abs(gain.saved))} so far."
-    time = f"{bound if gain.saved >= 0 else ''}{format_time_span(abs(gain.saved))}"
+        return f"The sites are {comparison}, and have {verb} {time} so far."
     return f"The sites were {comparison}, and {verb} {time}. This estimate leaves out their start."

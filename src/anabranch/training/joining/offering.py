@@ -1,4 +1,4 @@
-"""What another site needs for a job of `anabranch train`. The launcher, which imports no torch, runs this module."""
+"""The offer to other sites of a job of `anabranch train`. The launcher, which imports no torch, runs this module."""
 
 import json
 import sys

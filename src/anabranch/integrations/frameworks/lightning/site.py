@@ -199,7 +199,7 @@ class LightningSite:
             if split.has_microbatch():
                 advance(split)
                 return True
-            if split.is_told_to_end():
+            if split.is_asked_to_end():
                 self._end_epoch_early()
         except StopIteration:  # The module's `on_train_batch_start` has returned -1.
             split.end_epoch_early()

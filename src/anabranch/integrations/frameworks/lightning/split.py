@@ -111,7 +111,7 @@ class LightningSplit:
         if not self._feed.is_endless:
             self.start.record(self._trainer.current_epoch + 1, self._trainer.global_step)
 
-    def is_told_to_end(self) -> bool:
+    def is_asked_to_end(self) -> bool:
         """Return whether the module ends its epoch at the trainer's next index, at which this process is idle."""
         module = self._trainer.lightning_module
         hook = type(module).on_train_batch_start

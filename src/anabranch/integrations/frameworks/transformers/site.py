@@ -185,7 +185,7 @@ class TrainerSite:
             self._split.start.follow(self._attachment.replica.steps)
 
     def _follow_skipped_step(self) -> None:
-        """In a job whose epochs end early, find out whether the last step that was skipped has ended one."""
+        """Find out whether the last skipped step has ended an epoch, in a job whose epochs end early."""
         if not (self._split and self._left_out) or self._is_behind:
             return
         if self._job.is_exact and self._position % self._job.epoch_steps:

@@ -40,7 +40,7 @@ class OfferedFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Offer:
-    """What another site needs to run.
+    """The command and the files that another site needs.
 
     Attributes:
         command: The program and its arguments.
