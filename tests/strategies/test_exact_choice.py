@@ -65,6 +65,14 @@ def test_codec_stays_although_its_small_messages_make_the_link_seem_faster():
     assert set(codecs[3:]) == {"bf16"}
 
 
+@pytest.mark.parametrize(("sites", "codec"), [(1, "none"), (2, "bf16")])
+def test_lone_site_takes_no_codec_for_a_link_that_it_does_not_use(sites, codec):
+    review, choice = Review(HOUSE._replace(sites=sites), {}), choose(HOUSE)
+    for _ in range(30):
+        choice = review.add(Sample(1.5, 0.01, 1e6), choice) or choice
+    assert choice.compress == codec
+
+
 def test_sites_drop_their_codec_when_the_link_has_recovered():
     review, choice, codecs = Review(HOUSE, {}), choose(HOUSE), []
     for rate in [1e6] * 30 + [1e8] * 60:

@@ -268,6 +268,8 @@ class Review:
             slower = self.conditions._replace(bytes_per_second=self.conditions.bytes_per_second / margin)
             if _is_finer(cautious := choose(slower, self._given), current):
                 return cautious
+        if self.conditions.sites == 1 and best.is_exact and _is_finer(current, best):
+            return None  # Alone, a codec only rounds. A site chooses one in time when it expects a newcomer.
         return best if predict_speed_up(shared, best) > least_gain * predict_speed_up(shared, current) else None
 
     def _find_margin(self, current: Choice) -> float:
@@ -356,7 +358,8 @@ class Tuner(Chooser):
             proposal = None
             if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
                 reason = self._reason or _explain_cost(self._review.conditions, self._previous)
-                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {reason}.")
+                remedy = "" if self._reason else " The strategy allreduce keeps exact steps, at a lower speed."
+                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {reason}.{remedy}")
         self._times = (sites.membership.read_work_time(), sites.membership.waited)
         self._warn_of_different_data()
         self.proposal = _to_text(proposal) if proposal else self.text or None
@@ -482,7 +485,8 @@ class Tuner(Chooser):
 
     def _report(self, commit: Commit) -> None:
         conditions = self._review.conditions
-        if self._said != self.choice:
+        is_plain = conditions.sites == 1 and self.choice.is_exact and self.choice.compress == NONE
+        if self._said != self.choice and not (is_plain and self._said is None):
             verb = "has now chosen" if self._said else "has chosen"
             self._said = self.choice
             is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= _PACKET_BYTES
