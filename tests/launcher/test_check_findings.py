@@ -8,7 +8,7 @@ from launched import HERE, LOOPBACK, PYTHON, make_starter
 
 from anabranch.cli import check as command
 from anabranch.launcher.check import CheckFailed, run_check
-from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
+from anabranch.launcher.verdict import describe_for_any_link, describe_result, find_result, find_step_kind
 from anabranch.utils.check_report import CheckedJob, CheckReport, TimedShare
 
 RECIPE = (PYTHON, str(HERE / "checked_recipes.py"))
@@ -227,13 +227,33 @@ def test_loop_and_strategy_limit_the_kind_of_step(job, steps):
     assert find_step_kind(job) == steps
 
 
-def answer(monkeypatch, capsys, overlap_seconds, *options):
-    """Return the figures of `check` for a job of a GPU's size, whose backward pass hides `overlap_seconds`."""
+@pytest.mark.parametrize(("strategy", "may_change"), [("", True), ("auto", True), ("allreduce", False)])
+def test_host_promises_the_same_result_only_while_its_steps_stay_exact(strategy, may_change):
+    first, *details = describe_for_any_link(replace(PASSED, job=CheckedJob(strategy=strategy)))
+    assert first == "The result would be the same on several machines."
+    assert ("--strategy allreduce" in " ".join(details)) == may_change
+
+
+def print_answer(monkeypatch, capsys, overlap_seconds, *options):
+    """Return the output of `check` for a job of a GPU's size, whose backward pass hides `overlap_seconds`."""
     shares = tuple(TimedShare(count, count, 4 / count + 0.05, overlap_seconds) for count in (1, 2, 4))
     report = replace(PASSED, job=CheckedJob(40_000_000, 1000, "adamw"), shares=shares)
     monkeypatch.setattr(command, "run_check", lambda *_, **__: report)
-    assert command.main(["--json", *options, "--", PYTHON, "-c", "pass"]) == 0
-    return json.loads(capsys.readouterr().out)
+    assert command.main([*options, "--", PYTHON, "-c", "pass"]) == 0
+    return capsys.readouterr().out
+
+
+def answer(monkeypatch, capsys, overlap_seconds, *options):
+    return json.loads(print_answer(monkeypatch, capsys, overlap_seconds, "--json", *options))
+
+
+@pytest.mark.parametrize("columns", [80, 100])
+def test_answer_qualifies_its_verdict_at_once_and_its_table_fits(columns, monkeypatch, capsys):
+    monkeypatch.setattr(command, "get_terminal_width", lambda: columns)
+    output = print_answer(monkeypatch, capsys, 0.66)
+    assert "The verdict is for exact steps" in output.split("\n\n")[0]
+    assert max(map(len, output.splitlines())) <= columns
+    assert ("compressed (int8)" in output) == (columns == 100)
 
 
 def test_named_link_decides_the_result_and_the_backward_pass_the_kind_of_step(monkeypatch, capsys):

@@ -116,15 +116,33 @@ def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: S
         untimed = [] if report.verdict == "unchecked" else ["The program ended or saved before its steps were timed."]
         return wrap(verdict, *details, *untimed)
     head = [verdict] if report.verdict == "different" else [verdict, _describe_gain(rows[0])]
+    table = _format_table(report, rows, names_codecs=True)
+    if max(map(len, table)) > get_terminal_width():
+        table = _format_table(report, rows, names_codecs=False)
     return [
-        *wrap(*head),
+        *wrap(*head, *_qualify_verdict(report, rows, steps)),
         "",
         *wrap(*details),
         "",
-        *_format_table(report, rows),
+        *table,
         "",
-        *wrap(_describe_rows(report, rows, steps)),
+        *wrap(_describe_rows(report, rows)),
     ]
+
+
+def _qualify_verdict(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> list[str]:
+    """Return a paragraph on the `rows` whose kind of step is less exact than the `steps` of the verdict, if any."""
+    inexact = [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]
+    if not inexact or steps != "exact" or _is_changed_by_splitting(report):
+        return []
+    return [
+        "The verdict is for exact steps, which the strategy allreduce takes on any link. With "
+        f"{' or '.join(inexact)} steps, the result is close, but not the same."
+    ]
+
+
+def _is_changed_by_splitting(report: CheckReport) -> bool:
+    return report.verdict == "different" and not report.unruled_difference
 
 
 def _describe_gain(row: dict[str, Any]) -> str:
@@ -135,7 +153,7 @@ def _describe_gain(row: dict[str, Any]) -> str:
     return f"Two machines would be {row['speedup']:.1f} times as fast on {link}{steps}."
 
 
-def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[str]:
+def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]], *, names_codecs: bool) -> list[str]:
     def format_time(step_seconds: float) -> str:
         return format_long_duration(step_seconds * (report.job.steps or 1))
 
@@ -145,7 +163,7 @@ def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[s
         link = f"{row['link']}, {format_bit_rate(row['bytes_per_second'])}, {row['latency'] * 1000:g} ms"
         is_first = row["machines"] == rows[0]["machines"]
         figures = (str(row["machines"]), format_time(row["step_seconds"]), f"{row['speedup']:.2f}x")
-        steps = f"compressed ({row['compress']})" if row["steps"] == "compressed" else row["steps"]
+        steps = f"compressed ({row['compress']})" if names_codecs and row["steps"] == "compressed" else row["steps"]
         table.append((link if is_first else "", *figures, steps))
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
@@ -154,16 +172,10 @@ def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]]) -> list[s
     ]
 
 
-def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> str:
+def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]]) -> str:
     sentences = ["The times leave out the start and any evaluation."]
-    inexact = [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]
-    if report.verdict == "different" and not report.unruled_difference:
+    if _is_changed_by_splitting(report):
         sentences.append("They are for split batches, which change this result.")
-    elif inexact and steps == "exact":
-        sentences.append(
-            "The verdict is for exact steps, which the strategy allreduce takes on any link. With "
-            f"{' or '.join(inexact)} steps, the result is close, but not the same."
-        )
     sentences += dict.fromkeys(row["note"] for row in rows if row["note"])
     if idle := [row for row in rows if row["sites"] < row["machines"]]:
         sentences.append(f"A batch has parts for only {idle[0]['sites']} machines.")

@@ -35,7 +35,7 @@ from anabranch.launcher.offering import change_offer, check_length, check_variab
 from anabranch.launcher.resuming import add_progress, await_other_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.succession import check_no_stranded_site, take_over
-from anabranch.launcher.verdict import describe_result, find_step_kind
+from anabranch.launcher.verdict import describe_for_any_link
 from anabranch.sites import Reports, Token, check_address, choose_address, is_hash_seed, normalize_relay_address
 from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
@@ -173,7 +173,7 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckR
         elif not failure.is_stopped:
             say("The job has not begun.")
         return failure.code, None
-    say(" ".join(describe_result(report, find_step_kind(report.job))))
+    say(" ".join(describe_for_any_link(report)))
     if report.verdict == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
     return int(report.verdict == "different"), report

@@ -15,6 +15,10 @@ _FIRST_LINES = {
     "unknown": "Not checked.",
 }
 _HIDDEN = "The result would probably be close, but random noise could hide a difference."
+_MAY_CHANGE = (
+    "If exact steps prove too slow, the job says so and takes others, whose result is only close. "
+    "--strategy allreduce prevents that."
+)
 _UNRULED = "The result would differ on several machines, unless `host` checks the job."
 
 
@@ -71,6 +75,14 @@ def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     if not report.is_complete:
         size += " The program ended or saved before the check had seen the rest of its batches."
     return [first_line, *filter(None, [size, report.remedy, *report.warnings, _describe_deviations(report, steps)])]
+
+
+def describe_for_any_link(report: CheckReport) -> list[str]:
+    """Like `describe_result`, for a job that has yet to measure its link and to choose its steps."""
+    job = report.job
+    steps = find_step_kind(job)
+    may_change = job.strategy in ("", "auto") and find_result(report, steps) == "same"
+    return [*describe_result(report, steps), *([_MAY_CHANGE] if may_change else [])]
 
 
 def _list_random_causes(report: CheckReport) -> list[str]:
