@@ -120,24 +120,30 @@ def run_check(
             return _add_variables(replace(report, accesses=accesses), hosted.list_read_variables())
         if code == 0 and hosted.has_receipt("joined") and not is_refused:
             return replace(TOO_FEW_STEPS, accesses=accesses)
-        last_line = "".join(read_last_lines(log, 1))
-        if last_line:
-            when = progress.doing and f" while the check was {progress.doing}"
-            say(f"The command has ended{when}. Its output ends with:")
-            show_last_lines(log)
-        remedies = [remedy for error, remedy in _REMEDIES.items() if error in last_line]
-        if code and progress.part and not (is_refused or remedies):
-            remedies.append(_describe_part(*progress.part))
-        for remedy in remedies:
-            say(remedy)
-        lacks_memory = bool(progress.doing) and "memory" in last_line.lower()  # Its compared steps are not compiled.
-        is_altered = (progress.is_altered or lacks_memory) and not (progress.part or is_refused)
-        raise CheckFailed(
-            command.find_exit_code(code or 0),
-            may_be_own=is_altered or _NO_INPUT in last_line,
-            has_trained=bool(progress.doing),
-            missing=hosted.list_missing(),
-        )
+        raise _explain_failure(command, code or 0, progress, log)
+
+
+def _explain_failure(command: Command, code: int, progress: Progress, log: Path) -> CheckFailed:
+    """Show why a `command` has ended with that `code` and without a report, and return the error for that."""
+    is_refused = command.hosted.has_receipt("refused")
+    last_line = "".join(read_last_lines(log, 1))
+    if last_line:
+        when = progress.doing and f" while the check was {progress.doing}"
+        say(f"The command has ended{when}. Its output ends with:")
+        show_last_lines(log)
+    remedies = [remedy for error, remedy in _REMEDIES.items() if error in last_line]
+    if code and progress.part and not (is_refused or remedies):
+        remedies.append(_describe_part(*progress.part))
+    for remedy in remedies:
+        say(remedy)
+    lacks_memory = bool(progress.doing) and "memory" in last_line.lower()  # Its compared steps are not compiled.
+    is_altered = (progress.is_altered or lacks_memory) and not (progress.part or is_refused)
+    return CheckFailed(
+        command.find_exit_code(code),
+        may_be_own=is_altered or _NO_INPUT in last_line,
+        has_trained=bool(progress.doing),
+        missing=command.hosted.list_missing(),
+    )
 
 
 def _add_variables(report: CheckReport, names: Sequence[str]) -> CheckReport:
