@@ -272,7 +272,9 @@ def test_only_a_later_site_with_equal_generators_gets_others(later_seed, capsys)
         wait_until(lambda: take_step(model, optimizer, 0, 0) or later.done())
     assert are_kept == [True] * 3
     assert later.result() == ([later_seed != 0] * 3, 0)
-    assert ("same random seed" in capsys.readouterr().err) == (later_seed == 0)
+    output = " ".join(capsys.readouterr().err.split())
+    assert ("same random seed" in output) == (later_seed == 0)
+    assert ("before spread" in output) == (later_seed == 0)
 
 
 @pytest.mark.parametrize(

@@ -137,7 +137,10 @@ def test_job_at_a_coordinator_elsewhere_outlives_the_host(start, tmp_path):
     friend = start("join", "../west.token", "--", *loop, place="friend")
     host.await_text("the job has chosen")
     host.process.send_signal(signal.SIGINT)
-    assert "anabranch join" not in host.finish(130)
+    output = host.finish(130)
+    assert "anabranch join" not in output
+    assert "Traceback" not in output
+    assert any("KeyboardInterrupt" in log.read_text(encoding="utf-8") for log in tmp_path.rglob("site.log"))
     (tmp_path / "slow").unlink()
     friend.finish()
     assert read_results(friend)[0]["steps"] == 320

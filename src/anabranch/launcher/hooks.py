@@ -5,6 +5,7 @@ import sys
 import warnings
 from functools import cache, wraps
 from pathlib import Path
+from traceback import format_exception
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
@@ -130,6 +131,11 @@ def _route_messages() -> None:
         if isinstance(error, AnabranchError):
             say(str(error))
             append_to_log(log, str(error))
+        elif isinstance(error, KeyboardInterrupt):  # Ctrl-C is the usual way to stop a site, and no crash.
+            for line in "".join(format_exception(error)).splitlines():
+                append_to_log(log, line)
+            if get_launcher_rank() == 0:
+                say(f"The program was interrupted. {log} shows where.")
         else:
             show_error(kind, error, traceback)
 

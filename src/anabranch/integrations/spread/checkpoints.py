@@ -276,7 +276,10 @@ class LoopCheckpoints:
             if self._progress.steps > saved:
                 text += f" The job is at step {self._progress.steps:,}, and has sent its weights."
             if self._copy:
-                text += " The epochs that are finished will be empty. A loop without replica.prepare must skip them."
+                text += (
+                    " The epochs that are finished will be empty, which loader.was_skipped shows. A loop without "
+                    "replica.prepare must skip them."
+                )
         set_random_states(content["random"], self._device)
         if self._setup.split:
             self._setup.split.notes.has_restored_torch = True

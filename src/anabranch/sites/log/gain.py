@@ -5,6 +5,8 @@ from typing import Any, NamedTuple
 
 from anabranch.utils.formatting import format_time_span
 
+_LIMITS = "This estimate leaves out their start, and is too high if they share a machine's cores."
+
 
 class Gain(NamedTuple):
     """The `seconds` that some rounds of several sites took, and those that they `saved`, which may be negative.
@@ -57,4 +59,4 @@ def describe_gain(gain: Gain, *, is_running: bool = False) -> str:
         time = f"{bound}{time}"
     if is_running:
         return f"The sites are {comparison}, and have {verb} {time} so far."
-    return f"The sites were {comparison}, and {verb} {time}. This estimate leaves out their start."
+    return f"The sites were {comparison}, and {verb} {time}. {_LIMITS}"
