@@ -30,13 +30,16 @@ def test_time_is_interpolated_even_if_the_shorter_run_took_longer():
     assert interpolate_cost([(9.0, 5.0), (4.0, 3.0)], 4.0) == pytest.approx(6.0)
 
 
-@pytest.mark.parametrize(("mode", "adamw_steps"), [([], "20"), (["--add-batches"], "30")], ids=["split", "added"])
-def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(mode, adamw_steps, tmp_path):
-    options = ["--quick", "--steps", "20", "--libraries", "DDP", "Anabranch", "--out", tmp_path, *mode]
+# A split job keeps exact steps until it has timed 0.3 s of them, which takes a fast machine many steps.
+@pytest.mark.parametrize(
+    ("mode", "steps", "adamw_steps"), [([], "120", "120"), (["--add-batches"], "20", "30")], ids=["split", "added"]
+)
+def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(mode, steps, adamw_steps, tmp_path):
+    options = ["--quick", "--steps", steps, "--libraries", "DDP", "Anabranch", "--out", tmp_path, *mode]
     output = run("sites/time_to_loss.py", *options)
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if line.startswith("| ")][1:]
     assert [row[0].partition(",")[0] for row in rows] == ["DDP", "Anabranch"] * 2
-    assert [row[1] for row in rows] == ["20", "20", adamw_steps, adamw_steps]
+    assert [row[1] for row in rows] == [steps, steps, adamw_steps, adamw_steps]
     assert re.findall(r"^one site, (\w+), .* s per step$", output, re.MULTILINE) == ["muon", "adamw"]
     assert "streaming-diloco --carry" in output
     assert all(float(row[-2]) > 0 for row in rows)
