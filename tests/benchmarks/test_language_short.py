@@ -30,7 +30,7 @@ def test_time_is_interpolated_even_if_the_shorter_run_took_longer():
     assert interpolate_cost([(9.0, 5.0), (4.0, 3.0)], 4.0) == pytest.approx(6.0)
 
 
-# A split job keeps exact steps until it has timed 0.3 s of them, which takes a fast machine many steps.
+# A split job keeps exact steps until it has timed 31 of them, or fewer that take 0.3 s.
 @pytest.mark.parametrize(
     ("mode", "steps", "adamw_steps"), [([], "120", "120"), (["--add-batches"], "20", "30")], ids=["split", "added"]
 )
