@@ -14,6 +14,7 @@ import anabranch
 import anabranch.sites
 
 ROOT = Path(anabranch.__file__).parent
+LOOP_CODE = ("feed/", "check/", "loop/", "integrations/")
 OPENING = "strategies/multisite/opening.py"
 PACKAGE_SUMMARIES = re.findall(
     r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE
@@ -82,7 +83,7 @@ def test_no_package_imports_a_higher_level_package() -> None:
 
 
 # `sites` belongs to the core too, but a loop without sites must load none of it.
-CORE = {"utils", "comm", "optim", "strategies", "integrations", "errors", "seeding", "types", "_aliases", "_exports"}
+CORE = {"utils", "comm", "optim", "strategies", "loop", "errors", "seeding", "types", "_aliases", "_exports"}
 # All that the core may load from the other packages, besides their lazy `__init__.py`.
 INTERFACES = {
     "data": "examples lazy lazy.samples sharding tensors wrapped_rows",
@@ -134,37 +135,16 @@ def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
     assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
 
 
-INTEGRATION_LEVELS = [
-    {"compat"},
-    {"feed"},
-    {"checking"},
-    {"spread"},
-    {"frameworks"},
-    {"lightning", "transformers", "__init__"},
-]
-
-
-def test_parts_of_integrations_import_only_those_below_them() -> None:
-    level = {part: number for number, parts in enumerate(INTEGRATION_LEVELS) for part in parts}
-    wrong = []
-    for path in (ROOT / "integrations").rglob("*.py"):
-        part = path.relative_to(ROOT / "integrations").parts[0].removesuffix(".py")
-        for imported in re.findall(r"(?:from|import) anabranch\.integrations(?:\.| import )(\w+)", path.read_text()):
-            if imported != part and level[imported] >= level[part]:
-                wrong.append(f"{path.name} imports {imported}")
-    assert not wrong
-
-
 @pytest.mark.slow
 @pytest.mark.core
 def test_only_the_feed_weights_a_step_and_only_attach_reaches_into_spread() -> None:
-    def list_in_integrations(pattern):
-        return {name.removeprefix("integrations/") for name in list_users(pattern) if name.startswith("integrations/")}
+    def list_in_loop_code(pattern):
+        return {name for name in list_users(pattern) if name.startswith(LOOP_CODE)}
 
-    assert list_in_integrations(r"\.count_items\(") == {"feed/base.py", "feed/own_feed.py", "feed/split_feed.py"}
-    assert list_in_integrations(r"GradientWeight\(|weight\.set\(") == {"feed/weighing.py"}
-    assert list_in_integrations(r"share\.is_spare =") == {"feed/split_feed.py"}
-    assert list_in_integrations(r"(?<!def )get_progress\(") == {"frameworks/attach.py"}
+    assert list_in_loop_code(r"\.count_items\(") == {"feed/base.py", "feed/own_feed.py", "feed/split_feed.py"}
+    assert list_in_loop_code(r"GradientWeight\(|weight\.set\(") == {"feed/weighing.py"}
+    assert list_in_loop_code(r"share\.is_spare =") == {"feed/split_feed.py"}
+    assert list_in_loop_code(r"(?<!def )get_progress\(") == {"integrations/frameworks/attach.py"}
 
 
 @pytest.mark.slow
@@ -251,7 +231,7 @@ def is_sequence(node: ast.expr) -> bool:
 def test_source_has_one_fact_per_line() -> None:
     wrong = []
     for path in ROOT.rglob("*.py"):
-        is_site_code = path.relative_to(ROOT).as_posix().startswith(("sites/", "integrations/"))
+        is_site_code = path.relative_to(ROOT).as_posix().startswith(("sites/", *LOOP_CODE))
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult):
                 sides = node.left, node.right

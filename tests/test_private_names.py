@@ -17,11 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import anabranch
-from anabranch.integrations import compat
-from anabranch.utils import torch_compat
+from anabranch.utils import framework_compat, torch_compat
 
 ROOT = Path(anabranch.__file__).parent
-CONFINED = {"utils/torch_compat.py", "integrations/compat.py", "utils/copy_on_write.py", "distributed/work.py"}
+CONFINED = {"utils/torch_compat.py", "utils/framework_compat.py", "utils/copy_on_write.py", "distributed/work.py"}
 DOCUMENTED = {"_replace", "_asdict", "_fields", "_exit", "_getframe", "_thread"}  # by Python
 OTHER_OWNERS = {  # NumPy, Numba, or another module of Anabranch
     "data/formats/arrays/torch_files.py": {"_reconstruct"},
@@ -92,7 +91,7 @@ def test_no_other_module_uses_private_names():
     assert {path: names for path, names in used.items() if names and path not in CONFINED} == {}
 
 
-@pytest.mark.parametrize("module", [torch_compat, compat])
+@pytest.mark.parametrize("module", [torch_compat, framework_compat])
 def test_this_file_calls_every_function(module):
     functions = [name for name, x in vars(module).items() if inspect.isfunction(x) and x.__module__ == module.__name__]
     text = Path(__file__).read_text("utf-8")
@@ -200,7 +199,7 @@ def test_modules_and_optimizers():
     optimizer.register_step_post_hook(print)
     assert torch_compat.has_step_hooks(optimizer)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    compat.allow_scheduler_step(optimizer)
+    framework_compat.allow_scheduler_step(optimizer)
     scheduler.step()  # Its warning would be an error here.
 
 
@@ -230,17 +229,17 @@ def test_gradient_scaler():
     module, scaler = nn.Linear(1, 1), torch.amp.GradScaler("cpu", init_scale=4)
     optimizer, weight = torch.optim.SGD(module.parameters(), 1), module.weight.item()
     scaler.scale(module(torch.ones(1))).backward()
-    assert compat.get_inverse_scale(scaler) == 0.25
-    assert not compat.is_unscaled(scaler, [optimizer])
+    assert framework_compat.get_inverse_scale(scaler) == 0.25
+    assert not framework_compat.is_unscaled(scaler, [optimizer])
     for _ in range(2):
-        assert not compat.unscale_gradients(scaler, optimizer, allow_float16=False)
-    assert compat.is_unscaled(scaler, [optimizer])
+        assert not framework_compat.unscale_gradients(scaler, optimizer, allow_float16=False)
+    assert framework_compat.is_unscaled(scaler, [optimizer])
     assert flatten_gradient(module).tolist() == [1, 1]
-    compat.report_overflow(scaler, optimizer)
+    framework_compat.report_overflow(scaler, optimizer)
     scaler.step(optimizer)
     scaler.update()
     assert (module.weight.item(), scaler.get_scale()) == (weight, 2)
-    assert getattr(torch.optim.SGD(module.parameters(), fused=True), compat.FUSED_FLAG)
+    assert getattr(torch.optim.SGD(module.parameters(), fused=True), framework_compat.FUSED_FLAG)
 
 
 @pytest.fixture
@@ -283,20 +282,20 @@ def test_ddp(world):
 
     module, running = nn.BatchNorm1d(2), []
     wrapper = DistributedDataParallel(module, static_graph=True)
-    module.register_forward_pre_hook(lambda *_: running.append(compat.get_running_ddp()))
-    compat.set_ddp_group(wrapper, group := dist.new_group([0]))
+    module.register_forward_pre_hook(lambda *_: running.append(framework_compat.get_running_ddp()))
+    framework_compat.set_ddp_group(wrapper, group := dist.new_group([0]))
     assert wrapper.process_group is group
-    assert (compat.awaits_static_graph(wrapper), compat.has_comm_hook(wrapper)) == (True, False)
+    assert (framework_compat.awaits_static_graph(wrapper), framework_compat.has_comm_hook(wrapper)) == (True, False)
     wrapper.register_comm_hook(world, allreduce_hook)
     wrapper(torch.randn(3, 2)).sum().backward()
-    assert (compat.awaits_static_graph(wrapper), compat.has_comm_hook(wrapper)) == (False, True)
-    assert (running, compat.get_running_ddp()) == ([wrapper], None)
-    compat.broadcast_ddp_buffers(wrapper)
+    assert (framework_compat.awaits_static_graph(wrapper), framework_compat.has_comm_hook(wrapper)) == (False, True)
+    assert (running, framework_compat.get_running_ddp()) == ([wrapper], None)
+    framework_compat.broadcast_ddp_buffers(wrapper)
     assert module.num_batches_tracked == 1
     replicated = replicate(nn.Linear(2, 2))
-    assert compat.find_hidden_ddp(module) is None
-    assert isinstance(compat.find_hidden_ddp(replicated), DistributedDataParallel)
-    assert [compat.set_hidden_ddp_sync(replicated, enabled=False) for _ in range(2)] == [True, False]
+    assert framework_compat.find_hidden_ddp(module) is None
+    assert isinstance(framework_compat.find_hidden_ddp(replicated), DistributedDataParallel)
+    assert [framework_compat.set_hidden_ddp_sync(replicated, enabled=False) for _ in range(2)] == [True, False]
 
 
 @pytest.mark.slow
@@ -307,12 +306,12 @@ def test_checkpoints_and_fsdp1():
 
     module, seen = nn.Linear(1, 1), []
     optimizer = torch.optim.Adam(module.parameters())
-    optimizer.register_step_pre_hook(lambda *_: seen.append(compat.is_creating_state(optimizer)))
+    optimizer.register_step_pre_hook(lambda *_: seen.append(framework_compat.is_creating_state(optimizer)))
     get_optimizer_state_dict(module, optimizer)
     optimizer.step()
     assert seen == [True, False]
-    assert compat.is_fsdp1_parameter(FlatParameter(torch.zeros(1)))
-    assert not compat.is_fsdp1_parameter(module.weight)
+    assert framework_compat.is_fsdp1_parameter(FlatParameter(torch.zeros(1)))
+    assert not framework_compat.is_fsdp1_parameter(module.weight)
 
 
 @pytest.mark.slow
@@ -326,8 +325,13 @@ def test_transformers(tmp_path):
     torch_compat.reset_kernels(config)
     assert (config._attn_implementation, config._experts_implementation) == (None, None)
     trainer = transformers.Trainer(model, transformers.TrainingArguments(str(tmp_path), use_cpu=True))
-    assert compat.get_output_folder(trainer, None) == str(tmp_path)
-    for name in (compat.LOG_SAVE_EVALUATE, compat.SAVE_CHECKPOINT, compat.LOAD_BEST_MODEL, compat.RUN_EPOCH):
+    assert framework_compat.get_output_folder(trainer, None) == str(tmp_path)
+    for name in (
+        framework_compat.LOG_SAVE_EVALUATE,
+        framework_compat.SAVE_CHECKPOINT,
+        framework_compat.LOAD_BEST_MODEL,
+        framework_compat.RUN_EPOCH,
+    ):
         assert callable(getattr(trainer, name))
 
 
@@ -342,15 +346,15 @@ def test_total_loss_of_trainer(tmp_path):
     class Scaling(transformers.TrainerCallback):
         def on_step_end(self, _args, state, _control, **_):
             if state.global_step == 3:  # The losses of two steps have been logged, and that of the third has not.
-                compat.set_unlogged_loss(trainer, 6)
-                compat.scale_total_loss(trainer, 2)
+                framework_compat.set_unlogged_loss(trainer, 6)
+                framework_compat.scale_total_loss(trainer, 2)
 
     arguments = transformers.TrainingArguments(
         str(tmp_path), use_cpu=True, max_steps=3, logging_steps=2, save_strategy="no", dataloader_pin_memory=False
     )
     trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"x": [1.0]}], callbacks=[Scaling()])
     assert trainer.train().training_loss == pytest.approx(8)
-    assert callable(getattr(trainer, compat.COUNT_INPUT_TOKENS))
+    assert callable(getattr(trainer, framework_compat.COUNT_INPUT_TOKENS))
 
 
 @pytest.mark.slow
@@ -359,16 +363,20 @@ def test_datasets():
     first, second = (datasets.Dataset.from_dict({"x": [value]}) for value in (1, 2))
     assert torch_compat.get_fingerprint(first) != torch_compat.get_fingerprint(second)
     stream = first.to_iterable_dataset()
-    assert [compat.is_shuffled_stream(x) for x in (first, stream, stream.shuffle().map(dict))] == [False, False, True]
+    assert [framework_compat.is_shuffled_stream(x) for x in (first, stream, stream.shuffle().map(dict))] == [
+        False,
+        False,
+        True,
+    ]
 
 
 @pytest.mark.slow
 def test_lightning():
     lightning = pytest.importorskip("lightning.pytorch")
     callback = lightning.callbacks.StochasticWeightAveraging(0.1)
-    assert compat.find_averaged_model(callback) is None
+    assert framework_compat.find_averaged_model(callback) is None
     callback.setup(lightning.Trainer(accelerator="cpu", logger=False), lightning.LightningModule(), "fit")
-    assert isinstance(compat.find_averaged_model(callback), lightning.LightningModule)
+    assert isinstance(framework_compat.find_averaged_model(callback), lightning.LightningModule)
 
 
 @pytest.mark.parametrize("is_older_torch", [False, True])
@@ -404,23 +412,23 @@ def test_lightning_loops():
         def on_train_batch_end(self, _outputs, _batch, index):
             self.log("index", float(index), on_step=False, on_epoch=True)
             self.log("of step", float(index))
-            assert compat.get_step_metrics(trainer)["of step"] == index
-            assert not compat.get_logger_connector(trainer).should_update_logs
-            seen.append((compat.is_accumulating(loop), compat.has_read_all_batches(loop)))
+            assert framework_compat.get_step_metrics(trainer)["of step"] == index
+            assert not framework_compat.get_logger_connector(trainer).should_update_logs
+            seen.append((framework_compat.is_accumulating(loop), framework_compat.has_read_all_batches(loop)))
 
         def on_train_epoch_end(self):
-            seen.append(compat.get_epoch_metrics(trainer)["index"].item())
-            assert compat.prepare_transfer(trainer.lightning_module, "batch") == "batch"
-            assert compat.call_training_step(self, lambda: self._current_fx_name) == "training_step"
-            assert compat.get_loaders(trainer.fit_loop).flattened == [trainer.train_dataloader]
-            compat.restart_loaders(trainer.fit_loop)
-            compat.discard_epoch_metrics(trainer)
-            assert not compat.get_epoch_metrics(trainer)
+            seen.append(framework_compat.get_epoch_metrics(trainer)["index"].item())
+            assert framework_compat.prepare_transfer(trainer.lightning_module, "batch") == "batch"
+            assert framework_compat.call_training_step(self, lambda: self._current_fx_name) == "training_step"
+            assert framework_compat.get_loaders(trainer.fit_loop).flattened == [trainer.train_dataloader]
+            framework_compat.restart_loaders(trainer.fit_loop)
+            framework_compat.discard_epoch_metrics(trainer)
+            assert not framework_compat.get_epoch_metrics(trainer)
 
     limits = {"max_epochs": 1, "limit_train_batches": 2, "limit_val_batches": 0, "accumulate_grad_batches": 2}
     trainer = lightning.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, **limits)
     loop, seen = trainer.fit_loop.epoch_loop, []
     trainer.fit(Module())
     assert seen == [(True, False), (False, True), 0.5]
-    compat.count_logged_step(loop)
+    framework_compat.count_logged_step(loop)
     assert loop.on_save_checkpoint()["_batches_that_stepped"] == 2

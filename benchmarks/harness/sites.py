@@ -17,9 +17,6 @@ import torch
 import torch._dynamo  # Creating an optimizer imports it, which takes seconds.
 import torch.distributed.fsdp
 
-import anabranch.integrations.spread.elastic
-import anabranch.integrations.spread.interface
-import anabranch.integrations.spread.sharded_state  # noqa: F401
 from anabranch.cli import coordinator
 from anabranch.sites.transport.relay import link, server  # noqa: F401
 from anabranch.sites.transport.relay.keys import KeyFolder

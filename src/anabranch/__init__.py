@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from anabranch.estimators import MLPRegressor as MLPRegressor
     from anabranch.experiments.comparison.interface import compare as compare
     from anabranch.experiments.comparison.result import Comparison as Comparison
-    from anabranch.integrations.spread.interface import Spread as Spread
-    from anabranch.integrations.spread.interface import spread as spread
+    from anabranch.loop.interface import Spread as Spread
+    from anabranch.loop.interface import spread as spread
     from anabranch.objectives.evaluation.partition import LogPartition as LogPartition
     from anabranch.objectives.evaluation.partition import log_partition as log_partition
     from anabranch.optim import Rule as Rule
@@ -77,7 +77,7 @@ export_lazily(
         "api.loop": "mpi simulated task",
         "api.predictor": "Predictor",
         "api.result": "Fit",
-        "integrations.spread.interface": "Spread spread",
+        "loop.interface": "Spread spread",
         "comm": "Communicator",
         "data": "Dataset load",
         "estimators": "BernoulliRBM CNNClassifier DBNClassifier MLPClassifier MLPRegressor",

@@ -9,7 +9,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.wrappers import BufferBroadcast
+from anabranch.loop.wrappers import BufferBroadcast
 from anabranch.models.flat import FlatParameters
 from anabranch.sites import compare_properties
 from anabranch.strategies.multisite.model_meaning import describe_meaning

@@ -401,7 +401,7 @@ def joining_site():
 
 def early_site():
     """Run as the site RANK of exact steps, which leave during the backward pass only if EARLY is set."""
-    from anabranch.integrations.spread import exact
+    from anabranch.loop.site import exact
 
     dtype, strategy, scale = json.loads(os.environ["CASE"])
     if not os.environ["EARLY"]:

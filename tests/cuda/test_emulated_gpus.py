@@ -14,9 +14,9 @@ from site_threads import Coordinator, RelayCoordinator, wait_until
 from time_limits import scale_timeout
 
 from anabranch.cli.main import main
+from anabranch.hosted.fingerprint import Fingerprint, compare_fingerprints
 from anabranch.launcher.check import run_check
 from anabranch.strategies.registry import catalogue
-from anabranch.utils.fingerprint import Fingerprint, compare_fingerprints
 
 HERE = Path(__file__).parent
 ENVIRONMENT = os.environ.get("ANABRANCH_CUDA_ENV")

@@ -12,6 +12,9 @@ TEXT = (Path(__file__).parents[2] / "docs/reference/protocol.md").read_text(enco
 SOURCES = (
     "sites/**/*.py",
     "integrations/**/*.py",
+    "loop/**/*.py",
+    "feed/*.py",
+    "check/*.py",
     "strategies/multisite/*.py",
     "strategies/sync/*.py",
     "strategies/base.py",

@@ -75,7 +75,7 @@ def test_dbn_trains_on_two_mpi_ranks(ran: Ran) -> None:
 
 
 def test_shown_output_has_the_words_of_the_source() -> None:
-    folders = ("launcher", "sites", "integrations/spread", "integrations/feed", "cli")
+    folders = ("launcher", "sites", "loop", "feed", "cli")
     files = [path for folder in folders for path in (ROOT / "src/anabranch" / folder).rglob("*.py")]
     nodes = (node for path in files for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     source = " ".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))

@@ -14,7 +14,7 @@ from torch.optim import swa_utils
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
-from anabranch.integrations.spread import autosave
+from anabranch.loop.saving import autosave
 
 EPOCHS, BATCHES = 5, 8
 LOOP, NAME, TOKEN_FILE = sys.argv[1:]

@@ -33,9 +33,9 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import anabranch
-from anabranch.integrations.feed import notes
+from anabranch.feed import notes
+from anabranch.hosted.measurements import Measurements
 from anabranch.launcher.check import run_check
-from anabranch.utils.measurements import Measurements
 from anabranch.utils.notices import Notice
 
 ROWS = torch.randn(120, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -8,8 +8,8 @@ from site_threads import RelayCoordinator, flatten, make_model, start, wait_unti
 from time_limits import scale_timeout
 from torch.utils.data import DataLoader
 
-from anabranch.integrations.feed.recipe import propose_recipe
-from anabranch.integrations.feed.source import ExampleSource
+from anabranch.feed.recipe import propose_recipe
+from anabranch.feed.source import ExampleSource
 from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
 from anabranch.integrations.frameworks.attach import attach
 from anabranch.integrations.frameworks.attachment import Settings, TrainerParts

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.comm.compression import streamed_mean
 from anabranch.errors import DivergedError, StorageError, UsageError
-from anabranch.integrations.spread import autosave, directory
+from anabranch.loop.saving import autosave, directory
 from anabranch.sites import system
 from anabranch.sites.protocol import transfer
 
@@ -334,7 +334,7 @@ def test_lack_of_memory_in_an_exchange_is_raised_as_itself_after_saving(relay, t
 
     failing, real_weigh = [], streamed_mean.weigh
     monkeypatch.setattr(streamed_mean, "weigh", weigh)
-    monkeypatch.setattr("anabranch.integrations.spread.exact.can_send_early", lambda *_: False)
+    monkeypatch.setattr("anabranch.loop.site.exact.can_send_early", lambda *_: False)
     east, west = start_in_turn(relay, {"start_sites": 2}, {"on_batch": watch, "out": tmp_path / "out"})
     with pytest.raises(RuntimeError, match="memory"):
         west.result(scale_timeout(30))

@@ -16,7 +16,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
-from anabranch.integrations.spread.handle import get_progress
+from anabranch.loop.handle import get_progress
 from anabranch.models import extra_state
 from anabranch.strategies.multisite import tuner
 from anabranch.utils import gpus

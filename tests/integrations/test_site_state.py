@@ -18,7 +18,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.directory import LoopDirectory
+from anabranch.loop.saving.directory import LoopDirectory
 from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.slow

@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, We
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.feed.part_loader import JobOrder, PartLoader
-from anabranch.integrations.feed.recipe import propose_recipe
-from anabranch.integrations.feed.source import ExampleSource
+from anabranch.feed.part_loader import JobOrder, PartLoader
+from anabranch.feed.recipe import propose_recipe
+from anabranch.feed.source import ExampleSource
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
 

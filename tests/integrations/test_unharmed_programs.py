@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
 import anabranch
-from anabranch.integrations.spread.wrappers import LoadHook
+from anabranch.loop.wrappers import LoadHook
 from anabranch.optim.scaling import is_normalizing
 
 X = torch.randn(33, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
@@ -50,7 +50,7 @@ def test_module_that_an_earlier_release_has_pickled_with_its_hook_still_loads():
     module, trained, calls = nn.Linear(1, 1), nn.Linear(1, 1), []
     module.register_load_state_dict_post_hook(LoadHook(lambda: calls.append("loaded")))
     pickled = pickle.dumps(module)
-    assert b"anabranch.integrations.spread.wrappers" in pickled
+    assert b"anabranch.loop.wrappers" in pickled
     restored = pickle.loads(pickled)
     restored.load_state_dict(trained.state_dict())
     assert torch.equal(flatten(restored), flatten(trained))

@@ -7,9 +7,9 @@ import pytest
 from launched import HERE, LOOPBACK, PYTHON, make_starter
 
 from anabranch.cli import check as command
+from anabranch.hosted.check_report import CheckedJob, CheckReport, TimedShare
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.verdict import describe_for_any_link, describe_result, find_result, find_step_kind
-from anabranch.utils.check_report import CheckedJob, CheckReport, TimedShare
 
 RECIPE = (PYTHON, str(HERE / "checked_recipes.py"))
 LOOP = (PYTHON, str(HERE / "checked_loops.py"))

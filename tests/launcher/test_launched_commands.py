@@ -14,11 +14,11 @@ from launched import PYTHON, UNCHECKED, is_running, make_starter
 from site_threads import wait_until
 
 from anabranch.cli.main import main
+from anabranch.hosted.site import HostedSite
 from anabranch.launcher.coordinator import HostCoordinator
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.join import read_addressed_token
 from anabranch.sites import Token, check_same_coordinator
-from anabranch.utils.hosted_site import HostedSite
 from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="tests/cli/test_windows_site.py covers Windows")

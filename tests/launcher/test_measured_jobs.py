@@ -7,8 +7,8 @@ import pytest
 import torch
 from launched import HERE, LOOPBACK, PYTHON, make_starter
 
+from anabranch.hosted.measurements import Measurements
 from anabranch.launcher.folder import JobFolder, JobRecord
-from anabranch.utils.measurements import Measurements
 
 pytestmark = pytest.mark.processes
 

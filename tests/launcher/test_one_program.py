@@ -12,13 +12,13 @@ from launched import HERE, LOOPBACK, PYTHON, UNCHECKED, make_starter
 from site_threads import RelayCoordinator, wait_until
 
 from anabranch.errors import UsageError
+from anabranch.hosted.fingerprint import Fingerprint, compare_fingerprints
 from anabranch.launcher.check import run_check
 from anabranch.launcher.fetching import is_only_data
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.matching import describe_mismatch
 from anabranch.launcher.offering import check_variables, offer_job
 from anabranch.sites import Offer
-from anabranch.utils.fingerprint import Fingerprint, compare_fingerprints
 
 CLASSIFIER = HERE / "text_classifier.py"
 ENDING = (PYTHON, HERE / "ending_programs.py")

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import UsageError
+from anabranch.hosted.check_report import Accesses
 from anabranch.launcher import sending
 from anabranch.launcher.credentials import list_secret_arguments
 from anabranch.launcher.paths import list_outside
 from anabranch.launcher.sending import check_sent, choose_files, format_files
 from anabranch.sites import Offer, Token
-from anabranch.utils.check_report import Accesses
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses links")
 

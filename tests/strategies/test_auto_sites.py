@@ -13,7 +13,7 @@ from site_threads import Coordinator, RelayCoordinator, flatten, make_model, sta
 from time_limits import scale_timeout
 
 import anabranch
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY
+from anabranch.loop.arguments import DEFAULT_STRATEGY
 from anabranch.sites.protocol import exchange
 from anabranch.strategies.multisite import site_mean, tuner
 from anabranch.strategies.sync import carry

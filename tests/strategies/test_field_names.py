@@ -11,7 +11,7 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.arguments import yielding_to_fields
+from anabranch.loop.arguments import yielding_to_fields
 from anabranch.optim import Rule
 from anabranch.strategies.registry.field_names import PRIOR_FLAGS, PRIOR_KEYWORDS
 from anabranch.strategies.registry.parser import parse_strategy

@@ -17,7 +17,8 @@ from time_limits import scale_timeout
 
 TIMEOUT_SECONDS = 60  # a call takes well under a second, but the first may compile kernels on a busy machine
 GRACE_SECONDS = 1  # for the other rank to report, after one has failed
-FOLDERS = [str(Path(__file__).parents[1] / name) for name in ("differential", "integrations")]  # of the functions
+# The folders with the functions that the ranks call.
+FOLDERS = [str(Path(__file__).parents[1] / name) for name in ("differential", "integrations", "loop")]
 
 
 class RankError(Exception):

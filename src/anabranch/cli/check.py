@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from anabranch.cli.launcher_arguments import parse_launcher
+from anabranch.hosted.check_report import CheckReport, TimedShare
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import check_command
 from anabranch.launcher.verdict import StepKind, describe_result, find_result, find_step_kind, without_measurements
@@ -13,7 +14,6 @@ from anabranch.planning.checked_job import predict_job
 from anabranch.planning.homes import parse_rate
 from anabranch.simulation.cluster import Link
 from anabranch.simulation.cluster.units import parse_link_option
-from anabranch.utils.check_report import CheckReport, TimedShare
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.formatting import format_bit_rate, format_long_duration, wrap_lines
 from anabranch.utils.output import get_terminal_width, print_lines

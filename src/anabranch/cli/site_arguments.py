@@ -5,10 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
+from anabranch.hosted.site import HostedSite, process
 from anabranch.sites import check_same_coordinator, choose_address, read_token
 from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options, parse
 from anabranch.training.run_directory import RunDirectory, split_run_step
-from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES

@@ -13,6 +13,7 @@ from anabranch.cli.site_arguments import list_hosted_arguments, prepare_check
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
+from anabranch.hosted.site import HostedSite, note_checkpoint, process
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
 from anabranch.strategies.registry.catalogue import find
@@ -32,7 +33,6 @@ from anabranch.training.resume import keep_later_changes, load_run_config, resum
 from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.training.summary import format_main_result, format_summary_lines
 from anabranch.training.world import resolve_backend
-from anabranch.utils.hosted_site import HostedSite, note_checkpoint, process
 from anabranch.utils.launch_info import (
     get_launcher_rank,
     is_checked,

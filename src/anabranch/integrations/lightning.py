@@ -21,8 +21,8 @@ from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter
 from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.split import FirstPass
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
-from anabranch.integrations.spread.interface import Spread, spread
+from anabranch.loop.arguments import DEFAULT_STRATEGY, yielding_to_fields
+from anabranch.loop.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice

@@ -7,7 +7,6 @@ import transformers
 from transformers import Trainer, TrainerCallback
 
 from anabranch.errors import UsageError
-from anabranch.integrations.compat import RUN_EPOCH
 from anabranch.integrations.frameworks.attach import attach
 from anabranch.integrations.frameworks.attachment import (
     Attachment,
@@ -18,9 +17,10 @@ from anabranch.integrations.frameworks.attachment import (
 )
 from anabranch.integrations.frameworks.transformers.adapter import TrainerAdapter
 from anabranch.integrations.frameworks.transformers.site import TrainerSite
-from anabranch.integrations.spread.arguments import DEFAULT_STRATEGY, yielding_to_fields
-from anabranch.integrations.spread.interface import Spread, spread
+from anabranch.loop.arguments import DEFAULT_STRATEGY, yielding_to_fields
+from anabranch.loop.interface import Spread, spread
 from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.utils.framework_compat import RUN_EPOCH
 
 __all__ = ["SpreadCallback"]
 

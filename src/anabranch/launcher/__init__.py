@@ -1,7 +1,7 @@
 """`host` and `join`, which run the command of any training tool as a site.
 
     host.py, join.py   the two commands, once their options are parsed
-    check.py           the trial run of a command, whose other half is `integrations/checking`
+    check.py           the trial run of a command, whose other half is `check`
     sending.py         the files that `host` offers
     fetching.py        another site's decision on that offer, with download.py and libraries.py
     folder.py          the hidden folder with the jobs, keys and logs

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from anabranch import __version__
+from anabranch.hosted.check_report import TOO_FEW_STEPS, Accesses, CheckReport, Progress
+from anabranch.hosted.fingerprint import Fingerprint
+from anabranch.hosted.measurements import Measurements
+from anabranch.hosted.site import HostedSite
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
-from anabranch.utils.check_report import TOO_FEW_STEPS, Accesses, CheckReport, Progress
-from anabranch.utils.fingerprint import Fingerprint
-from anabranch.utils.hosted_site import HostedSite
-from anabranch.utils.measurements import Measurements
 
 _NO_INPUT = "EOF when reading a line"
 _REMEDIES = {

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import IO
 
 from anabranch.errors import UsageError
+from anabranch.hosted.site import NOT_JOINED, HostedSite
 from anabranch.launcher.lines import say
 from anabranch.utils.formatting import shell_quote
-from anabranch.utils.hosted_site import NOT_JOINED, HostedSite
 from anabranch.utils.launch_info import HOSTED, is_hosted
 from anabranch.utils.platforms import (
     FORWARDED_SIGNALS,

@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from anabranch.hosted.check_report import Accesses
 from anabranch.launcher.credentials import classify_file
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import is_environment
 from anabranch.sites import find_name_problem, hash_file
-from anabranch.utils.check_report import Accesses
 from anabranch.utils.formatting import format_name_list, shell_quote
 
 _OUTPUT_FOLDER = re.compile(r"checkpoint-\d+|checkpoints|lightning_logs|wandb|mlruns|__pycache__")

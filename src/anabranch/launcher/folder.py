@@ -25,9 +25,9 @@ from typing import Any, Literal, NamedTuple
 
 from anabranch import __version__
 from anabranch.errors import UsageError
+from anabranch.hosted.site import COPIES, SEEDS, STATE_FOLDER, HostedSite, OutputRule
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
 from anabranch.utils.files import storage_error, write_json
-from anabranch.utils.hosted_site import COPIES, SEEDS, STATE_FOLDER, HostedSite, OutputRule
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 

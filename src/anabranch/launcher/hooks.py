@@ -10,9 +10,9 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
+from anabranch.hosted.site import NOT_JOINED, HostedSite, process
 from anabranch.launcher import loops
 from anabranch.launcher.lines import append_to_log, say
-from anabranch.utils.hosted_site import NOT_JOINED, HostedSite, process
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import Notice
 from anabranch.utils.platforms import interrupt_on_console_close

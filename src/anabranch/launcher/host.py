@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import StorageError, UsageError
+from anabranch.hosted.check_report import CheckReport
+from anabranch.hosted.site import OutputRule
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy
 from anabranch.launcher.coordinator import (
@@ -37,11 +39,9 @@ from anabranch.launcher.sending import check_sent
 from anabranch.launcher.succession import check_no_stranded_site, take_over
 from anabranch.launcher.verdict import describe_for_any_link
 from anabranch.sites import Reports, Token, check_address, choose_address, is_hash_seed, normalize_relay_address
-from anabranch.utils.check_report import CheckReport
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import format_count, format_name_list
-from anabranch.utils.hosted_site import OutputRule
 from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
 from anabranch.utils.platforms import is_wsl

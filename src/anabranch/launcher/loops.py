@@ -9,7 +9,7 @@ from functools import wraps
 from types import ModuleType
 from typing import Any
 
-from anabranch.utils.hosted_site import ClipCall, process
+from anabranch.hosted.site import ClipCall, process
 
 
 def patch_torch() -> None:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from anabranch.errors import UsageError
+from anabranch.hosted.fingerprint import BATCHES, EXAMPLES, GRADIENT, LOSS, Fingerprint, compare_fingerprints
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.sites import DialError, Offer, Relay, is_variable_name, report_mismatch
 from anabranch.utils.files import write_bytes
-from anabranch.utils.fingerprint import BATCHES, EXAMPLES, GRADIENT, LOSS, Fingerprint, compare_fingerprints
 from anabranch.utils.formatting import format_name_list
 
 _KINDS = {EXAMPLES: "examples", BATCHES: "first batches", LOSS: "first loss", GRADIENT: "first gradient"}

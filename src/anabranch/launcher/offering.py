@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
+from anabranch.hosted.check_report import CheckReport
 from anabranch.launcher.check import run_check
 from anabranch.launcher.credentials import list_secret_arguments
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
@@ -15,7 +16,6 @@ from anabranch.launcher.lines import say
 from anabranch.launcher.paths import shorten, shorten_command
 from anabranch.launcher.sending import choose_files, format_files
 from anabranch.sites import MAX_COMMAND_CHARACTERS, Offer, OfferedFile, is_variable_name
-from anabranch.utils.check_report import CheckReport
 from anabranch.utils.files import storage_error
 from anabranch.utils.formatting import escape_unprintable, format_name_list, shell_quote
 

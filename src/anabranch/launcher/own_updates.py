@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from anabranch.utils.hosted_site import HostedSite, process
+from anabranch.hosted.site import HostedSite, process
 
 _WATCHED_TENSORS = 4
 _MAX_CHANGES = 200
@@ -65,7 +65,7 @@ def _watch_saving(on_save: Callable[[], None]) -> None:
     """Call `on_save` before a process that is no site saves tensors in its working folder, or destroys a file."""
     import safetensors.torch
 
-    from anabranch.integrations.checking.files import protect_files
+    from anabranch.check.files import protect_files
 
     def stop_unless_site(*_: object) -> None:
         if not process.is_site:

@@ -11,12 +11,12 @@ from contextlib import closing, suppress
 from pathlib import Path, PurePosixPath
 
 from anabranch.errors import UsageError
+from anabranch.hosted.check_report import Accesses
 from anabranch.launcher.finder import Finder
 from anabranch.launcher.libraries import list_versions
 from anabranch.launcher.lines import ByteProgress, say
 from anabranch.launcher.paths import list_named, list_output_values, read_configured, shorten, shorten_command
 from anabranch.sites import MAX_FILES, Offer, OfferedFile, SharedFiles, hash_file
-from anabranch.utils.check_report import Accesses
 from anabranch.utils.formatting import escape_unprintable, format_bytes, format_count, shell_quote
 
 _LISTED_FILES = 12

@@ -14,9 +14,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
+from anabranch.hosted.interrupts import PatientHandler
+from anabranch.hosted.site import HostedSite, process
 from anabranch.launcher import unfreezing
-from anabranch.utils.hosted_site import HostedSite, process
-from anabranch.utils.interrupts import PatientHandler
 from anabranch.utils.status import announce
 
 Refuse = Callable[[str], NoReturn]
@@ -32,7 +32,7 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
     """Let the `Trainer` in this `module` of transformers join the job when it trains."""
     import transformers
 
-    from anabranch.integrations.compat import LOG_SAVE_EVALUATE, RUN_EPOCH
+    from anabranch.utils.framework_compat import LOG_SAVE_EVALUATE, RUN_EPOCH
 
     if not hasattr(module.Trainer, RUN_EPOCH):
         refuse(
@@ -137,7 +137,7 @@ def _refuse_unfreezing(
 
 def _silence_lightning(trainer: Any, package: ModuleType, hosted: HostedSite) -> None:
     """Keep a checked `trainer` from validating, logging and saving, and its `batch_idx` within an epoch."""
-    from anabranch.integrations.feed.loaders import find_length
+    from anabranch.feed.loaders import find_length
 
     class Logger(package.loggers.logger.DummyLogger):  # type: ignore[name-defined,misc]
         save_dir = hosted.move_output("logs")

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Literal
 
-from anabranch.utils.check_report import CheckedJob, CheckReport
+from anabranch.hosted.check_report import CheckedJob, CheckReport
 
 Result = Literal["same", "close", "different", "unknown"]
 StepKind = Literal["exact", "compressed", "local"]

@@ -3,12 +3,12 @@
 from dataclasses import replace
 from typing import NamedTuple
 
+from anabranch.hosted.check_report import CheckedJob, TimedShare
 from anabranch.planning.rounds import add_link, predict_mean_step
 from anabranch.planning.sites import Site
 from anabranch.planning.topology import RelayLink
 from anabranch.simulation.cluster import Link, load_cluster
 from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_trial, guess_link
-from anabranch.utils.check_report import CheckedJob, TimedShare
 
 
 class Prediction(NamedTuple):

@@ -8,12 +8,14 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
+from anabranch.check.course import Course, end_for_added_batches
+from anabranch.check.findings import explain_trainer
+from anabranch.check.patches import without_dropout
+from anabranch.check.requests import Gradient, Outcome, Request
+from anabranch.check.shift import WeightShift
 from anabranch.comm.base import Communicator
-from anabranch.integrations.checking.course import Course, end_for_added_batches
-from anabranch.integrations.checking.findings import explain_trainer
-from anabranch.integrations.checking.patches import without_dropout
-from anabranch.integrations.checking.requests import Gradient, Outcome, Request
-from anabranch.integrations.checking.shift import WeightShift
+from anabranch.hosted.check_report import CheckedJob
+from anabranch.hosted.site import process
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.wrapped import find_counted
@@ -23,8 +25,6 @@ from anabranch.strategies import Strategy, Task, TaskState
 from anabranch.strategies.registry.declaration import rule_of
 from anabranch.strategies.runtime.task import name_optimizer
 from anabranch.training.config.schema import Config
-from anabranch.utils.check_report import CheckedJob
-from anabranch.utils.hosted_site import process
 from anabranch.utils.shares import Parts
 
 _UNEVEN = (

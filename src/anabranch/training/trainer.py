@@ -10,6 +10,7 @@ import torch
 
 from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import Interrupted, PeerLost, UsageError
+from anabranch.hosted.site import HostedSite, process
 from anabranch.strategies.parameter_server.membership import run_on_survivors
 from anabranch.training.backend import Backend, ProcessBackend
 from anabranch.training.callbacks.base import Callback, TaskInfo, end_callbacks
@@ -20,7 +21,6 @@ from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, split_phase_r
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.workload import RankPhases, Summary, Workload
-from anabranch.utils.hosted_site import HostedSite, process
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger

@@ -1,8 +1,8 @@
 """Every private name of torch and of Hugging Face's models that Anabranch needs, with the reason for each.
 
 Each name is looked up only when it is used, so a release that removes one disables only the features that need it.
-`integrations/compat.py` does the same for the wrappers and trainers around a user's loop. `utils/copy_on_write.py` and
-`distributed/work.py` confine their own private names. `tests/test_private_names.py` rejects them anywhere else.
+`utils/framework_compat.py` does the same for the wrappers and trainers around a user's loop. `utils/copy_on_write.py`
+and `distributed/work.py` confine their own private names. `tests/test_private_names.py` rejects them anywhere else.
 """
 
 import ctypes

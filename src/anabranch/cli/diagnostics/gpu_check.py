@@ -21,7 +21,7 @@ from anabranch.cli.diagnostics.link_check import measure_link
 from anabranch.comm.processes import open_session
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.errors import UsageError
-from anabranch.integrations.spread.interface import spread
+from anabranch.loop.interface import spread
 from anabranch.utils import gpus
 from anabranch.utils.formatting import format_count, format_memory_size
 from anabranch.utils.launch_info import count_local_ranks, local_rank

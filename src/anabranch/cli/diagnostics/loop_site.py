@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from anabranch.comm.tensors import compute_checksum
-from anabranch.integrations.spread.interface import spread
+from anabranch.loop.interface import spread
 
 BATCH = 32
 STEPS = 40

@@ -8,10 +8,10 @@ from torch import nn
 
 from anabranch.integrations.frameworks.attachment import Attachment, TrainerParts
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
-from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.loop.progress import LoopProgress
 
 if TYPE_CHECKING:
-    from anabranch.integrations.feed.split_feed import SplitFeed
+    from anabranch.feed.split_feed import SplitFeed
 
 
 class SiteOffer(NamedTuple):

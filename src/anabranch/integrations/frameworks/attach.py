@@ -23,9 +23,9 @@ from anabranch.integrations.frameworks.attachment import (
 )
 from anabranch.integrations.frameworks.ddp_sites import find_site
 from anabranch.integrations.frameworks.joined import JoinedTrainer
-from anabranch.integrations.spread.handle import get_progress
-from anabranch.integrations.spread.interface import spread
-from anabranch.integrations.spread.wrappers import unwrap_optimizers
+from anabranch.loop.handle import get_progress
+from anabranch.loop.interface import spread
+from anabranch.loop.wrappers import unwrap_optimizers
 from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
 
@@ -38,7 +38,7 @@ def attach(adapter: Adapter, settings: Settings) -> Attachment:
     """
     if not is_hosted():
         return _attach(adapter, settings)
-    from anabranch.integrations.spread.hosted import joining
+    from anabranch.loop.site.hosted import joining
 
     with joining(settings.strategy, settings.options, may_resume=adapter.resumes) as (strategy, options):
         return _attach(adapter, replace(settings, strategy=strategy, options=options))

@@ -18,19 +18,19 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
 from anabranch.errors import CheckpointError, UsageError, using_python_option_names
+from anabranch.hosted.site import note_checkpoint
 from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
-from anabranch.integrations.spread.arguments import LOOP_ARGUMENTS, list_options
-from anabranch.integrations.spread.connection import open_spread_session
-from anabranch.integrations.spread.handle import view_state
-from anabranch.integrations.spread.interface import Spread
-from anabranch.integrations.spread.plan import LoopPlan
-from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
+from anabranch.loop.arguments import LOOP_ARGUMENTS, list_options
+from anabranch.loop.handle import view_state
+from anabranch.loop.interface import Spread
+from anabranch.loop.plan import LoopPlan
+from anabranch.loop.ranks.connection import open_spread_session
+from anabranch.loop.wrappers import has_newly_loaded_state, unwrap_optimizers
 from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, check_strategy_form
 from anabranch.utils.files import make_folder
-from anabranch.utils.hosted_site import note_checkpoint
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import iter_file_bytes, write_tensors

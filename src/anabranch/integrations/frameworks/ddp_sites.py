@@ -19,11 +19,11 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors, find_differences
 from anabranch.comm.torch.group import get_timeout
 from anabranch.errors import UsageError
-from anabranch.integrations.compat import broadcast_ddp_buffers, has_comm_hook, set_ddp_group
-from anabranch.integrations.spread.connection import open_spread_session
+from anabranch.loop.ranks.connection import open_spread_session
 from anabranch.models.frozen import compute_digest
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_module_tensors, share_state
+from anabranch.utils.framework_compat import broadcast_ddp_buffers, has_comm_hook, set_ddp_group
 from anabranch.utils.launch_info import count_process_group_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger

@@ -1,6 +1,6 @@
 """The place of a trainer's steps in its data, if its epochs do not all have the same length."""
 
-from anabranch.integrations.feed.notes import JobNotes
+from anabranch.feed.notes import JobNotes
 
 _TOPIC = "epoch"
 

@@ -7,11 +7,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from anabranch.integrations.feed.recipe import FirstSite
-from anabranch.integrations.feed.shuffler import Shuffler
-from anabranch.integrations.spread.plan import LoopPlan
-from anabranch.integrations.spread.progress import LoopProgress
-from anabranch.integrations.spread.setup import ENDLESS
+from anabranch.feed.recipe import FirstSite
+from anabranch.feed.shuffler import Shuffler
+from anabranch.loop.plan import LoopPlan
+from anabranch.loop.progress import LoopProgress
+from anabranch.loop.setup import ENDLESS
 from anabranch.sites import hash_text
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce

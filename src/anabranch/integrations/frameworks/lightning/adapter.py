@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.integrations.compat import find_averaged_model
-from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.feed.split_feed import SplitFeed
+from anabranch.hosted.site import note_checkpoint, note_saved
 from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
 from anabranch.integrations.frameworks.attachment import Attachment, TrainerParts
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
@@ -18,8 +18,8 @@ from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import FirstPass, LightningSplit
-from anabranch.integrations.spread.progress import LoopProgress
-from anabranch.utils.hosted_site import note_checkpoint, note_saved
+from anabranch.loop.progress import LoopProgress
+from anabranch.utils.framework_compat import find_averaged_model
 
 
 class LightningAdapter(Adapter):

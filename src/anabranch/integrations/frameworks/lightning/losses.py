@@ -6,12 +6,12 @@ from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from anabranch.integrations import compat
-from anabranch.integrations.feed.cutting import StepPart
-from anabranch.integrations.feed.reduction import read_reduction
-from anabranch.integrations.feed.weighing import PartWeights
+from anabranch.feed.cutting import StepPart
+from anabranch.feed.reduction import read_reduction
+from anabranch.feed.weighing import PartWeights
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.lightning.packages import find_classes
+from anabranch.utils import framework_compat as compat
 
 
 class LightningLosses:

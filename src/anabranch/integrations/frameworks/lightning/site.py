@@ -10,13 +10,13 @@ from itertools import islice
 from typing import Any
 from warnings import catch_warnings
 
-from anabranch.integrations import compat
-from anabranch.integrations.feed.loaders import find_length
-from anabranch.integrations.feed.shuffler import Shuffler
+from anabranch.feed.loaders import find_length
+from anabranch.feed.shuffler import Shuffler
+from anabranch.hosted.site import HostedSite
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils import framework_compat as compat
 from anabranch.utils.launch_info import is_hosted
 
 

@@ -14,19 +14,19 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.integrations import compat
-from anabranch.integrations.feed.cutting import Microbatch, StepPart
-from anabranch.integrations.feed.loaders import find_length
-from anabranch.integrations.feed.pass_state import PassState
-from anabranch.integrations.feed.recipe import FirstSite, describe_unsplit, propose_recipe
-from anabranch.integrations.feed.rows import open_source
-from anabranch.integrations.feed.source import ExampleSource
-from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.feed.cutting import Microbatch, StepPart
+from anabranch.feed.loaders import find_length
+from anabranch.feed.pass_state import PassState
+from anabranch.feed.recipe import FirstSite, describe_unsplit, propose_recipe
+from anabranch.feed.rows import open_source
+from anabranch.feed.source import ExampleSource
+from anabranch.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.epochs import EpochStart
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
 from anabranch.integrations.frameworks.lightning.losses import LightningLosses, get_loss
 from anabranch.integrations.frameworks.lightning.packages import find_classes
+from anabranch.utils import framework_compat as compat
 
 
 class FirstPass:

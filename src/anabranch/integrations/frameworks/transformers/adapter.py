@@ -9,14 +9,14 @@ from transformers import Trainer
 from transformers.trainer_utils import has_length
 
 from anabranch.errors import UsageError
-from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
 from anabranch.integrations.frameworks.attachment import SHARDING_REMEDY, Attachment, TrainerParts
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall, get_state_path, patch_trainer
 from anabranch.integrations.frameworks.transformers.site import TrainerSite
 from anabranch.integrations.frameworks.transformers.split import TrainerSplit
-from anabranch.integrations.spread.progress import LoopProgress
+from anabranch.loop.progress import LoopProgress
 
 
 class TrainerAdapter(Adapter):

@@ -11,11 +11,12 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from anabranch.integrations.feed.cutting import StepPart, weigh_by_tokens
-from anabranch.integrations.feed.notes import JobMeasurements
-from anabranch.integrations.feed.recipe import FirstSite
-from anabranch.integrations.feed.reduction import read_reduction
-from anabranch.integrations.feed.weighing import PartWeights
+from anabranch.feed.cutting import StepPart, weigh_by_tokens
+from anabranch.feed.notes import JobMeasurements
+from anabranch.feed.recipe import FirstSite
+from anabranch.feed.reduction import read_reduction
+from anabranch.feed.weighing import PartWeights
+from anabranch.hosted.measurements import Counting, LossScale
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.transformers.scale import (
     ScaleFinder,
@@ -25,7 +26,6 @@ from anabranch.integrations.frameworks.transformers.scale import (
 )
 from anabranch.models.trial import training_on_trial, without_noise
 from anabranch.sites import SiteProcesses
-from anabranch.utils.measurements import Counting, LossScale
 from anabranch.utils.torch_compat import is_compiled
 
 _IGNORED_LABEL = -100

@@ -10,18 +10,18 @@ import torch
 from torch import Tensor
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from anabranch.integrations.compat import (
+from anabranch.hosted.site import note_saved
+from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.ddp_sites import DDPSite
+from anabranch.loop.interface import Spread
+from anabranch.loop.progress import LoopProgress
+from anabranch.strategies.registry.declaration import capabilities_of
+from anabranch.utils.framework_compat import (
     LOAD_BEST_MODEL,
     LOG_SAVE_EVALUATE,
     SAVE_CHECKPOINT,
     get_output_folder,
 )
-from anabranch.integrations.frameworks.attachment import Attachment
-from anabranch.integrations.frameworks.ddp_sites import DDPSite
-from anabranch.integrations.spread.interface import Spread
-from anabranch.integrations.spread.progress import LoopProgress
-from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.utils.hosted_site import note_saved
 from anabranch.utils.status import logger
 
 

@@ -16,10 +16,10 @@ import torch
 import transformers
 from torch import Tensor
 
-from anabranch.integrations.feed.notes import JobMeasurements
-from anabranch.integrations.feed.reduction import Kind, Reduction, is_divided_by, read_reduction
+from anabranch.feed.notes import JobMeasurements
+from anabranch.feed.reduction import Kind, Reduction, is_divided_by, read_reduction
+from anabranch.hosted.measurements import Counting, LossScale
 from anabranch.sites import SiteProcesses
-from anabranch.utils.measurements import Counting, LossScale
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 

@@ -12,16 +12,7 @@ from torch import Tensor
 from transformers import EarlyStoppingCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from anabranch.integrations.compat import (
-    FINALIZE_TRAINING,
-    HAS_OWN_SCHEDULER,
-    LAST_LOGGED_STEP,
-    LOG_SAVE_EVALUATE,
-    RUN_EPOCH,
-    SAVE_CHECKPOINT,
-    get_output_folder,
-    scale_total_loss,
-)
+from anabranch.hosted.site import HostedSite
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall
@@ -32,9 +23,18 @@ from anabranch.integrations.frameworks.transformers.split import (
     pad_step,
     set_loss_divisor,
 )
-from anabranch.integrations.spread.schedule import advance_scheduler
+from anabranch.loop.schedule import advance_scheduler
 from anabranch.strategies.registry.declaration import capabilities_of
-from anabranch.utils.hosted_site import HostedSite
+from anabranch.utils.framework_compat import (
+    FINALIZE_TRAINING,
+    HAS_OWN_SCHEDULER,
+    LAST_LOGGED_STEP,
+    LOG_SAVE_EVALUATE,
+    RUN_EPOCH,
+    SAVE_CHECKPOINT,
+    get_output_folder,
+    scale_total_loss,
+)
 from anabranch.utils.launch_info import is_hosted
 
 _TIMES = ("_runtime", "_per_second", "_preparation_time")

@@ -20,15 +20,15 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
-from anabranch.integrations import compat
-from anabranch.integrations.feed.cutting import StepPart
-from anabranch.integrations.feed.recipe import FirstSite, check_one_microbatch, describe_unsplit, propose_recipe
-from anabranch.integrations.feed.rows import open_source
-from anabranch.integrations.feed.split_feed import SplitFeed
+from anabranch.feed.cutting import StepPart
+from anabranch.feed.recipe import FirstSite, check_one_microbatch, describe_unsplit, propose_recipe
+from anabranch.feed.rows import open_source
+from anabranch.feed.split_feed import SplitFeed
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.epochs import EpochStart
 from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.integrations.frameworks.transformers.losses import TrainerLosses
+from anabranch.utils import framework_compat as compat
 from anabranch.utils.notices import notice
 
 STEPS_AT_END_OF_STREAM = Version(transformers.__version__) >= Version("5.27.1")

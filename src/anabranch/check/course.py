@@ -1,0 +1,334 @@
+"""The steps of a check, in which one loop plays all sites of a job in turn.
+
+Its first steps give the program's fingerprint, which is all that another site needs. Then it compares six batches
+with the parts of two unequal sites: the first four of an epoch, the middle one and the last. The fourth is compared at
+weights that have moved. It also times equal machines' shares. One round of that comes early, because a short loop may
+end before the check does.
+"""
+
+import math
+import os
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NoReturn
+
+import torch
+from torch import nn
+
+from anabranch.check.comparer import Comparer, Division
+from anabranch.check.evidence import Evaluation
+from anabranch.check.findings import describe_rule, list_warnings
+from anabranch.check.patches import has_dropout
+from anabranch.check.requests import Draws, Noise, Outcome, Request, Steps
+from anabranch.check.sketches import sketch
+from anabranch.check.timing import MACHINES, Timer, divide_equally
+from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, Progress
+from anabranch.hosted.fingerprint import Fingerprint, measure_change
+from anabranch.hosted.measurements import Measurements
+from anabranch.hosted.site import HostedSite, process
+from anabranch.objectives.comparison import Comparison, GradientSampler
+from anabranch.sites import REGULAR, Arrival, SiteProcesses, divide_batch
+from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.shares import Parts
+from anabranch.utils.torch_compat import is_batch_norm
+
+_SPEEDS = (5, 8)  # Equal parts would hide a wrong weight.
+_IN_A_ROW = 4
+_MOVED_STEP = 3
+_LEAST_COMPARED = 2
+_MAX_ATTEMPTS = 24
+_ENDING_SECONDS = 60.0
+
+Explain = Callable[[Comparison], tuple[str, str]]
+"""A function that returns the likely cause of a difference, and its remedy."""
+
+
+class Course:
+    """The check of a loop that trains `module` on its `share`. The methods are collective over the `processes`.
+
+    Attributes:
+        sampler: The source of the samples in each `Outcome`.
+        comparer: The owner of the comparisons.
+        job: The facts about the job, which the loop may still complete.
+        length: The number of the first epoch's batches among which the check may choose.
+        is_cut: Whether any compared part was less than a whole microbatch.
+        is_reshuffled: Whether a job would draw the examples in another order than the program alone.
+        has_augmentation: Whether loading an example again gives another.
+        has_shrunk: Whether a lack of memory has made the loop compute its microbatches in pieces.
+        fingerprint: The program's, once the loop has described its data. The course adds the first step.
+        warnings: Those that a site would have given, by the rule that it followed.
+        measure: Function that returns what a job would use, given the rule that fits and whether noise leaves a doubt.
+    """
+
+    def __init__(
+        self, module: nn.Module, share: BatchShare, processes: SiteProcesses, job: CheckedJob, explain: Explain
+    ) -> None:
+        self._module = module
+        self._share = share
+        self._processes = processes
+        self._explain = explain
+        self._hosted = HostedSite.read()
+        self.sampler = GradientSampler(module)
+        self.comparer = Comparer(self._take_step, self.sampler, processes, aligns=self._hosted.aligns_noise)
+        self._timer = Timer(self._take_step, share, processes)
+        self.job = job
+        self.length = 0
+        self.is_cut = False
+        self.is_reshuffled = False
+        self.has_augmentation = False
+        self.has_shrunk = False
+        self.fingerprint: Fingerprint | None = None
+        self.warnings = defaultdict[Parts, list[str]](list)
+        self.measure: Callable[[Parts, bool], Measurements] | None = None
+        self._doing = ""
+        self._is_complete = False  # whether all comparisons have been made
+        self._step_batches = 1
+        self._lag = 0  # the steps by which the loop reads ahead
+        self._keeps_microbatches = False  # whether only the comparisons have shown that a job must
+
+    def run(self) -> Steps[NoReturn]:
+        """Yield each step to take, receive its outcome, and finally end the process."""
+        times_steps = self._hosted.check == "result and speed"
+        yield from self._warm_up()
+        steps = self.length // self._step_batches
+        planned = sorted({*range(_IN_A_ROW), steps // 2, max(0, steps - 1)})
+        for number, step in enumerate(dict.fromkeys([*planned, *range(_MAX_ATTEMPTS)])):
+            has_enough = number >= len(planned) and self._count_compared() >= _LEAST_COMPARED
+            if has_enough or self.comparer.evidence.has_failed:
+                break
+            if times_steps and self._count_compared() >= _LEAST_COMPARED and not self._timer.rounds:
+                yield from self._time_round()
+            yield from self._compare(step, number)
+        if not self.has_verdict:
+            self.give_up("No batch had a finite gradient that could be repeated.")
+        self._is_complete = True
+        while times_steps and self._timer.wants_round():
+            yield from self._time_round()
+        self.end()
+
+    def _take_step(self, counts: Sequence[int], number: int, request: Request) -> Steps[Outcome]:
+        share = self._share
+        share.take(counts, number)
+        is_part = share.fraction < 1 and not (self._has_microbatches and share.is_whole)
+        self.is_cut |= is_part and request.is_compared
+        # No job would have those weights, so a failure there says nothing about its parts.
+        part = (counts[number], share.batch) if is_part and not request.distance else None
+        is_altered = request.is_compared and request.is_silenced
+        self._tell(Progress(self._doing, part, is_altered, is_aligning=request.noise in (Noise.ROWS, Noise.EQUAL)))
+        for _ in range(1 + self._lag):
+            outcome = yield request
+        return outcome
+
+    @property
+    def _has_microbatches(self) -> bool:
+        """Whether a batch consists of several microbatches, which a site may take whole."""
+        share = self._share
+        return 1 < share.unit < share.batch and share.batch % share.unit == 0
+
+    def _warm_up(self) -> Steps[None]:
+        """Take steps on a whole batch and then on a part. If only that fails, the part is the cause."""
+        share = self._share
+        self._doing = "taking a first step"
+        first = yield from self._take_step([share.batch], 0, Request(0, is_compared=True, is_silenced=False))
+        if self.fingerprint:
+            yield from self._complete_fingerprint(self.fingerprint)
+        self._doing = "taking a step on a part of a batch"
+        share.wants_parts = True
+        counts = (
+            [share.unit, share.batch - share.unit] if self._has_microbatches else divide_equally(share, MACHINES[-1])
+        )
+        # The first comparisons show the rounding, so no term may have grown from zero by then.
+        last = yield from self._take_step(counts, 0, Request(0, is_undone=True))
+        self._step_batches = last.batches
+        self._lag = math.ceil(first.batches / last.batches) - 1  # Its first step has also drawn for later ones.
+
+    def _complete_fingerprint(self, data: Fingerprint) -> Steps[None]:
+        """Add a step at the initial weights to the fingerprint of the `data`. Another site's check then ends."""
+        self._doing = "taking the program's fingerprint"
+        self.fingerprint = None
+        request = Request(0, is_compared=True)
+        for _ in range(_MAX_ATTEMPTS):
+            outcome = yield from self._take_step([self._share.batch], 0, request)
+            if not (outcome.has_scaler and self._processes.any(not outcome.sample.isfinite().all())):
+                break
+        gradient = sketch(outcome.sample) if outcome.sample.isfinite().all() else []
+        tolerance = self.sampler.find_limit(0.0)
+        generator = [self.sampler.device.type, tolerance, torch.__version__.partition("+")[0], self.has_shrunk]
+        self.fingerprint = replace(
+            data,
+            weights=sketch(self.sampler.sample_weights().nan_to_num()),
+            gradient=gradient,
+            loss=outcome.loss if gradient and not outcome.has_scaler else None,
+            tolerance=tolerance,
+            generator=str(generator) if Draws.ANY in outcome.draws else "",
+        )
+        if self._hosted.check == "fingerprint":
+            repeat = (yield from self._take_step([self._share.batch], 0, request)).sample.nan_to_num(0.0, 0.0, 0.0)
+            noise = measure_change(gradient, sketch(repeat)) if gradient else 0.0
+            end_check(CheckReport("unchecked", fingerprint=replace(self.fingerprint, noise=noise).text))
+
+    def _time_round(self) -> Steps[None]:
+        self._doing = f"timing the steps, round {self._timer.rounds + 1}"
+        yield from self._timer.take_round(self.comparer.rule)
+
+    # The result.
+
+    def _compare(self, step: int, number: int) -> Steps[None]:
+        """Compare the batches of that `step` of the epoch, which is the check's comparison with that `number`."""
+        share = self._share
+        self._doing = f"comparing the batch of step {step + 1:,} with its parts"
+        division = self._divide(number, is_short=step == _MOVED_STEP)
+        yield from self._compare_division(step, division)
+        is_cut = any(count % share.unit for count in division.counts)
+        if self.comparer.evidence.has_failed and is_cut and self._has_microbatches and self.measure:
+            self.comparer.evidence.batches.pop()
+            share.parts = Parts.DIFFERENT
+            self._keeps_microbatches = True
+            self.is_cut = False
+            yield from self._compare_division(step, self._divide(number))
+
+    def _compare_division(self, step: int, division: Division) -> Steps[None]:
+        comparer = self.comparer
+        start = step * self._step_batches
+        if step != _MOVED_STEP:
+            yield from comparer.examine(start, division, f"in step {step + 1:,}", self._may_be_deterministic)
+            return
+        self.keep_report()
+        place = f"in step {step + 1}, at weights that had moved from their start"
+        yield from comparer.examine_moved(start, division, place)
+
+    def _may_be_deterministic(self) -> bool:
+        """Return whether the first comparison has just ended without showing any layer that a job would change."""
+        return self._count_compared() == 1 and not (has_dropout() or self._has_batch_norm)
+
+    def _divide(self, number: int, *, is_short: bool = False) -> Division:
+        """Return two unequal sites' parts. They take whole microbatches first, and then cut one if a job would.
+
+        Each `number` cuts another microbatch. A division that `is_short` leaves the other microbatches out.
+        """
+        share = self._share
+        unit = share.unit if self._has_microbatches else 1
+        if number and share.parts.may_be_apart and unit >= 2 * share.least:
+            before = number * unit % share.batch
+            cut = max(share.least, unit * _SPEEDS[0] // sum(_SPEEDS))
+            if is_short:
+                return Division([cut, unit - cut], before, share.batch - before - unit)
+            return Division([before + cut, share.batch - before - cut])
+        arrivals = {str(speed): Arrival(0, REGULAR, 1, batch=1, step_seconds=1 / speed) for speed in _SPEEDS}
+        return Division([count for count in divide_batch(share.batch, arrivals, share.least, unit).values() if count])
+
+    def _count_compared(self) -> int:
+        return len({each.place for each in self.comparer.evidence.batches})
+
+    # The report.
+
+    @property
+    def has_verdict(self) -> bool:
+        """Whether any batch has been compared."""
+        return bool(self.comparer.evidence.batches)
+
+    @property
+    def _has_batch_norm(self) -> bool:
+        return any(map(is_batch_norm, self._module.modules()))
+
+    def _make_report(self) -> CheckReport:
+        fingerprint = self.fingerprint.text if self.fingerprint and self.fingerprint.tolerance else None
+        if not self.has_verdict:
+            return replace(TOO_FEW_STEPS, fingerprint=fingerprint)
+        comparer = self.comparer
+        evaluation = comparer.evidence.evaluate()
+        verdict, comparison, limit = evaluation[:3]
+        cause = ""
+        remedy = describe_rule(Parts.DIFFERENT if self._keeps_microbatches else comparer.rule)
+        if verdict == "different":
+            cause, remedy = self._explain(_isolate_length(evaluation))
+        warnings = list_warnings(self.warnings[comparer.rule], verdict)
+        return CheckReport(
+            verdict,
+            cause,
+            remedy,
+            self._count_compared(),
+            comparison.difference,
+            comparison.noise,
+            limit,
+            has_dropout(),
+            self._has_batch_norm,
+            self.job,
+            self._timer.list_shares(),
+            is_reshuffled=self.is_reshuffled,
+            measurements=self.measure(comparer.rule, verdict == "hidden").text if self.measure else None,
+            has_noise=comparer.has_noise,
+            has_augmentation=self.has_augmentation,
+            unruled_difference=comparer.unruled_difference,
+            warnings=tuple(each for each in warnings if each != f"{cause} {remedy}"),
+            place=evaluation.place,
+            is_complete=self._is_complete,
+            fingerprint=fingerprint,
+            length=comparison.length if evaluation.by_lengths else None,
+        )
+
+    def _tell(self, progress: Progress) -> None:
+        if self._processes.rank == 0:
+            progress.write(self._hosted)
+
+    def keep_report(self) -> None:
+        """Leave the findings so far, in case the loop cannot take another step."""
+        if self._processes.rank == 0 and self.has_verdict:
+            self._make_report().write(self._hosted)
+
+    def note_missing_file(self) -> None:
+        """Note that the program has tried to save before any verdict, and may now fail for lack of that file."""
+        if self._processes.rank == 0 and not self.has_verdict:
+            cause = "The program has saved its model before a batch had been compared, and a check writes no such file."
+            replace(self._make_report(), cause=cause, remedy="Check it with longer epochs.").write(self._hosted)
+
+    def note_pause(self, doing: str) -> None:
+        """Note that the loop is `doing` something in which it may end or fail, whatever its part of a batch is."""
+        self.keep_report()
+        self._tell(Progress(doing, is_altered=True))
+
+    def give_up(self, cause: str, remedy: str = "") -> NoReturn:
+        """End the check without a comparison."""
+        end_check(CheckReport("unchecked", cause, remedy))
+
+    def end(self) -> NoReturn:
+        """End the check with the findings so far."""
+        report = self._make_report()
+        if (last_act := process.end_check) is not None:
+            process.end_check = None
+            self._tell(Progress("calling the hooks of later epochs"))
+            last_act(self.job.steps)
+        end_check(report)
+
+
+def _isolate_length(evaluation: Evaluation) -> Comparison:
+    """Return the comparison of `evaluation`, with the part that its length has in the cause."""
+    comparison = evaluation.comparison
+    if evaluation.place:  # A wrong scale of the loss would also have shown in the earlier batches.
+        return comparison._replace(length=1.0)
+    return comparison._replace(difference=abs(1 - comparison.length)) if evaluation.by_lengths else comparison
+
+
+def end_check(report: CheckReport) -> NoReturn:
+    """Hand in `report`, and wait for the launcher to kill the command. An exit would let it save, or continue."""
+    if get_launcher_rank() == 0:
+        hosted = HostedSite.read()
+        replace(report, outputs=tuple(process.outputs)).write(hosted)
+        hosted.leave_receipt("checked")
+    time.sleep(_ENDING_SECONDS)
+    os._exit(1)
+
+
+def end_for_counted_batches() -> NoReturn:
+    """End the check of a loop that needs every batch of its loader, and have it run again with those."""
+    HostedSite.read().leave_receipt("counts batches")
+    end_check(CheckReport("unchecked"))
+
+
+def end_for_added_batches() -> NoReturn:
+    """End the check of a program that has chosen not to split its batches."""
+    cause = "The program lets each site add a batch of its own, so no batch is divided."
+    end_check(CheckReport("unchecked", cause, "The job then trains on larger batches."))

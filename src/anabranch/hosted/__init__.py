@@ -1,0 +1,1 @@
+"""What the launcher and the processes of its command tell each other."""

@@ -1,1 +1,0 @@
-"""The implementation of `anabranch.spread`, which runs a strategy inside a training loop that the user writes."""

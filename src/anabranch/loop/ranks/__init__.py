@@ -1,0 +1,1 @@
+"""The communication between the ranks of a loop that one launcher has started."""

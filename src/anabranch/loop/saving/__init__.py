@@ -1,0 +1,1 @@
+"""The checkpoints of a loop, and the format of its state dict."""

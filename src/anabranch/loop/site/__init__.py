@@ -1,0 +1,1 @@
+"""The parts of a loop that only a site of a job needs."""

@@ -1,0 +1,155 @@
+"""The hooks by which a site sends its gradient during the last backward pass of an exact step.
+
+A trainer's feed names its last microbatch, and in other loops the last pass is guessed. The site's weight must be known
+by then too. So nothing leaves until a step has shown that the weight at that moment was the final one.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any
+
+from torch import Tensor
+
+from anabranch.comm.compression.streamed_mean import LEAST_BUCKET
+from anabranch.feed.base import Feed
+from anabranch.loop.site.pass_guess import PassGuess
+from anabranch.models.flat import FlatParameters
+from anabranch.sites import Relay
+from anabranch.strategies.multisite.early_gradient import EarlyGradient
+from anabranch.strategies.multisite.elastic_group import ElasticGroup
+from anabranch.strategies.multisite.job_steps import Work
+from anabranch.utils.framework_compat import get_inverse_scale
+
+_PAUSE = 2  # steps without a guess after a wrong one
+_NEARLY_HIDDEN = 0.1  # of the backward pass, by which the last bucket may outlast it
+
+
+def can_send_early(sites: ElasticGroup, flat: FlatParameters) -> bool:
+    """Return whether a site can send the gradients of `flat` from their hooks.
+
+    In a site of several processes, the hooks run before its own DDP has averaged. Gloo ends a process that gets an
+    unexpected message. Accelerators other than CUDA have no streams on which a copy could wait.
+    """
+    membership = sites.membership
+    is_relayed = isinstance(membership.settings.coordinator, Relay)
+    has_streams = flat.parameters[0].device.type in ("cpu", "cuda")
+    return is_relayed and has_streams and membership.processes.size == 1 and not flat.is_sharded
+
+
+def measure_overlap(spans: list[slice], times: list[float | None], end: float) -> float:
+    """Return the seconds of sending that a backward pass nearly hides, if the buckets leave from the last to the first.
+
+    The gradients with these `spans` were complete at those `times`, or None if they had none, and the pass has ended at
+    `end`. One that yields them evenly and in order hides its whole length. One that ends with a large one hides little.
+    """
+    length = spans[-1].stop
+    leads = [(span, end - at) for span, at in zip(spans, times, strict=True) if at is not None]
+    tolerance = _NEARLY_HIDDEN * max((lead for _, lead in leads), default=0.0)
+    hidden = min(((lead + tolerance) / min(1, (x.stop + LEAST_BUCKET) / length) for x, lead in leads), default=0.0)
+    return hidden - tolerance
+
+
+class EarlyBuckets:
+    """The sender of the gradients of `flat` to the other `sites`.
+
+    Args:
+        sites: The sites.
+        flat: The parameters.
+        is_collecting: Function that tells whether the present gradients count for a step that has yet to begin.
+        get_scaler: Function that returns the loop's `GradScaler`, or None.
+
+    Attributes:
+        feed: The owner of the loop's data, once there is one.
+    """
+
+    def __init__(
+        self,
+        sites: ElasticGroup,
+        flat: FlatParameters,
+        is_collecting: Callable[[], bool],
+        get_scaler: Callable[[], Any],
+    ) -> None:
+        self.feed: Feed | None = None
+        self._sites = sites
+        self._flat = flat
+        self._is_collecting = is_collecting
+        self._get_scaler = get_scaler
+        self._spans = [slice(*ends) for ends in pairwise(accumulate((x.numel() for x in flat.parts), initial=0))]
+        self._guess = PassGuess(len(self._spans), _PAUSE)
+        self._knows_weight = False  # whether the last step has ended with the work of its last pass
+        self._sent: EarlyGradient | None = None  # the gradient whose round is running
+        self._has_more_passes = False  # whether that had more than expected
+        self._begin_passes()
+
+    def _begin_passes(self) -> None:
+        self._times: list[float | None] = [None] * len(self._spans)
+        self._work: Work | None = None  # as of the last pass, once that has begun
+        self._gradient: EarlyGradient | None = None
+
+    @contextmanager
+    def hooked(self) -> Iterator[None]:
+        """Install the hooks for the duration of the context."""
+        with ExitStack() as stack:
+            stack.callback(self._begin_passes)
+            for index, parameter in enumerate(self._flat.parameters):
+                if parameter.requires_grad:
+                    hook = partial(self._on_gradient, index)
+                    stack.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+            yield
+
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
+        if not (self.feed and self.feed.may_complete_gradient and self._is_collecting()):
+            return
+        self._times[index] = time.perf_counter()
+        if not self._guess.count(index):
+            return
+        if self._work is None:
+            self._begin_last_pass(self.feed)
+        if self._gradient:
+            self._gradient.add(self._spans[index], parameter.grad)
+
+    def _begin_last_pass(self, feed: Feed) -> None:
+        sites = self._sites
+        self._work = sites.steps.preview_step(*feed.preview_count() or sites.steps.step_count)
+        if self._guess.is_paused or not self._knows_weight:
+            return
+        scaler = self._get_scaler()
+        parameters = self._flat.parameters
+        self._gradient = sites.exact.exchange.begin_early(
+            sites.describe_arrival(0, self._work),
+            self._flat.weights,
+            parameters[0].device,
+            get_inverse_scale(scaler) if scaler and scaler.is_enabled() else None,
+        )
+        for index in self._guess.list_unused() if self._gradient else ():
+            assert self._gradient is not None
+            self._gradient.add(self._spans[index], parameters[index].grad)
+
+    def end_passes(self) -> float:
+        """End the backward passes of the step that now begins, and return their `Arrival.overlap_seconds`."""
+        steps = self._sites.steps
+        work = steps.preview_step(*steps.step_count)
+        if self._work and work.share:  # A step with nothing to count shows nothing about the others.
+            self._knows_weight = self._work == work
+        overlap = 0.0
+        if self._knows_weight and not self._guess.is_paused:
+            self._sites.finish_queued_work()
+            overlap = measure_overlap(self._spans, self._times, time.perf_counter())
+        self._sent = self._gradient
+        self._has_more_passes = self._guess.is_exceeded
+        self._guess.end_step()
+        self._begin_passes()
+        return round(max(0.0, overlap), 4)
+
+    def end_round(self, *, is_counted: bool) -> None:
+        """Learn from the round of that step, in which the site's gradient `is_counted` unless it was of no use."""
+        sent = self._sent if is_counted else None
+        self._sent = None
+        if sent and sent.is_accepted is not None:
+            self._guess.note_result(is_right=sent.is_accepted)
+        if self.feed:
+            is_changed = bool(sent and sent.is_changed and not self._has_more_passes)
+            self.feed.note_comparison(is_compared=bool(sent and sent.is_accepted), is_changed=is_changed)

@@ -1,0 +1,99 @@
+"""The detection of optimizers and parameters that a site uses, although `spread` does not know them."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from weakref import WeakSet
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from anabranch.hosted.check_report import CheckReport
+from anabranch.utils.launch_info import is_checked
+from anabranch.utils.notices import notice
+from anabranch.utils.torch_compat import is_dtensor
+
+
+def _report(finding: str) -> None:
+    if is_checked():  # The gradients of the known parameters could be equal, and yet the result would differ.
+        from anabranch.check.course import end_check
+
+        end_check(CheckReport("unchecked", finding))
+    notice(finding)
+
+
+class _Watch:
+    """The watch over a `module`. An optimizer that calls one of the `known`, or is called by one, is not foreign."""
+
+    def __init__(self, module: nn.Module, known: Sequence[Optimizer]) -> None:
+        self._module = module
+        self._parameters = {id(p): p for p in module.parameters()}
+        self._compares_parameters = not any(map(is_dtensor, self._parameters.values()))  # FSDP exchanges its own.
+        self._known = known
+        self._checked = WeakSet[Optimizer]()
+        self._running = WeakSet[Optimizer]()
+        self._is_in_known_step = False
+
+    def begin_step(self, optimizer: Optimizer) -> None:
+        if optimizer in self._known:
+            self._is_in_known_step = True
+            self._running.clear()
+            if self._compares_parameters:
+                self._compares_parameters = False  # A walk over the module is too slow for every step.
+                self._report_new_parameter()
+        elif optimizer not in self._checked:
+            self._checked.add(optimizer)
+            is_relevant = any(id(p) in self._parameters for group in optimizer.param_groups for p in group["params"])
+            if is_relevant and not self._is_in_known_step:
+                self._running.add(optimizer)
+
+    def _report_new_parameter(self) -> None:
+        for name, parameter in self._module.named_parameters():
+            if id(parameter) not in self._parameters and parameter.is_leaf and parameter.grad is not None:
+                _report(
+                    f"The module has got its parameter {name} after spread was called, so the sites do not share it. "
+                    "Build the whole model before you create the optimizer and call spread."
+                )
+                return
+
+    def end_step(self, optimizer: Optimizer) -> None:
+        if optimizer in self._known:
+            self._is_in_known_step = False
+        elif optimizer in self._running:
+            self._running.discard(optimizer)
+            _report(
+                f"Another optimizer ({type(optimizer).__name__}) steps the module's parameters. The sites neither "
+                "count its steps nor exchange after them. Create all optimizers first, and pass them to spread as a "
+                "list."
+            )
+
+
+_watches = list[_Watch]()
+
+
+@cache
+def _install_hooks() -> None:
+    """Add hooks to all optimizers, for good. Removing one would break a step that runs in another thread."""
+
+    def begin_step(optimizer: Optimizer, *_: object) -> None:
+        for watch in _watches.copy():
+            watch.begin_step(optimizer)
+
+    def end_step(optimizer: Optimizer, *_: object) -> None:
+        for watch in _watches.copy():
+            watch.end_step(optimizer)
+
+    register_optimizer_step_pre_hook(begin_step)
+    register_optimizer_step_post_hook(end_step)
+
+
+@contextmanager
+def watching_unshared(module: nn.Module, known: Sequence[Optimizer]) -> Iterator[None]:
+    """Report any optimizer but the `known` that steps the `module`, and a parameter that is new."""
+    _install_hooks()
+    _watches.append(watch := _Watch(module, known))
+    try:
+        yield
+    finally:
+        _watches.remove(watch)
