@@ -122,7 +122,7 @@ class Trainer:
             site_rank=self.rank,
             system=self.process,
             network=self.process,
-            options={"split_batches": True} if job.splits and site.name != "a" else {},  # That one leaves it open.
+            options={"split_batches": True} if job.splits else {},
         )
         reduce = partial(site.reduce, self.process)
         processes = SiteProcesses(self.rank, settings.site_size, reduce, is_sharded(site.id))

@@ -93,21 +93,9 @@ class LoopProgress:
             return None if self.passes.is_behind else self.steps
 
         self.schedules = list(schedules)
-        if self._setup.site_processes:
-            plateaus = [each.plateau for each in schedules if each.plateau]
-            if plateaus and not self._setup.elastic_group:
-                self._setup.events.may_poll = True
-                self.workers.refuse_poll = self._runners[0].refuse_poll
-            self._plateaus = [SharedPlateau(x, self.workers, find_step, self._can_poll, undo) for x in plateaus]
-
-    def _can_poll(self) -> bool:
-        """Return whether the sites can compare their metrics now. Fixed sites can only if all are about to."""
         if self._setup.elastic_group:
-            return True
-        if self.has_ended or not self._setup.events.may_poll:
-            return False
-        with self._setup.guard():
-            return self._runners[0].offer_poll()
+            plateaus = [each.plateau for each in schedules if each.plateau]
+            self._plateaus = [SharedPlateau(x, self.workers, find_step, undo) for x in plateaus]
 
     @property
     def split(self) -> "SplitFeed | None":
@@ -420,7 +408,7 @@ class LoopProgress:
         If all sites want to, they stop at once. Otherwise some have begun the next step, and a round tells them.
         """
         sites = self._setup.elastic_group
-        if not sites or sites.fixed or self.has_ended:
+        if not sites or self.has_ended:
             return wants_stop
         if sites.steps.ending is not Ending.NONE:
             return True

@@ -332,15 +332,6 @@ class Runner:
         self._status.sync(self.edits, self.task.steps, loading=True)
         self._status.reset()
 
-    def offer_poll(self) -> bool:
-        """Return whether all ranks are about to poll. A rank that exchanges anything else has thereby refused."""
-        return self._status.offer_poll()
-
-    def refuse_poll(self) -> None:
-        """Release any rank that waits in `offer_poll`, before an exchange outside the strategy. Collective."""
-        if not self.has_ended:
-            self._status.refuse_poll()
-
     def load(self, state: Mapping[str, Tensor]) -> None:
         """Restart the strategy from a checkpoint that the method `state` returned. Collective."""
         self.flat.pull()

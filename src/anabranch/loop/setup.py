@@ -53,7 +53,6 @@ class LoopEvents:
     total_steps: int = 0
     has_loaded_itself: bool = False  # whether the loop has called `load_state_dict`
     guarded_calls: int = 0  # those in progress in which an error would end the loop without saving it
-    may_poll: bool = False  # whether fixed sites compare the metrics of a scheduler, which may step at any time
     before_step: Callable[[bool], None] = lambda _: None  # It gets whether a `GradScaler` has found an overflow.
     after_update: Callable[[], None] = lambda: None  # of each optimizer, which may not end the step
     after_step: Callable[[], None] = lambda: None

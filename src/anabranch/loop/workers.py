@@ -3,7 +3,7 @@
 import json
 import math
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -31,7 +31,6 @@ class Workers:
         process: The number of this process among those, which share a directory.
         site_seed: A number that differs between sites.
         process_seed: A number that differs between the processes that need different batches.
-        refuse_poll: Function that is called before each exchange, to tell any worker that waits in a poll.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -39,7 +38,6 @@ class Workers:
         self._site = setup.site_processes
         self._ddp = None if self._site else find_ddp_group(setup.module)
         self._answered = set[str]()
-        self.refuse_poll: Callable[[], None] = lambda: None
         self.site_seed = zlib.crc32(setup.site_name.encode())
         self.process = dist.get_rank() if count_process_group_ranks() > 1 else setup.comm.rank
         if self._site:
@@ -61,7 +59,6 @@ class Workers:
         """Return the maximum of each of the `numbers`."""
         values = torch.tensor(numbers, dtype=torch.int64, device="cpu")
         self._reduce_inside(values, "max")
-        self.refuse_poll()
         self._setup.comm.allreduce(values, "max")
         return values.tolist()
 
@@ -73,7 +70,6 @@ class Workers:
         """Return the `values` of each worker that has some of that `kind` at `step`, by its name."""
         if sites := self._setup.elastic_group:
             return sites.membership.board.gather(kind, step, values)
-        self.refuse_poll()
         texts = all_gather_object(self._setup.comm, json.dumps(values))
         return {str(rank): json.loads(text) for rank, text in enumerate(texts)}
 

@@ -19,7 +19,6 @@ from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
     from anabranch.sites.definition import (
-        EXAMPLES_HASH,
         FROZEN_PROPERTY,
         LOCAL,
         MAX_DEFINITION_BYTES,
@@ -79,7 +78,6 @@ if TYPE_CHECKING:
     from anabranch.sites.settings import (
         SiteHistory,
         SiteSettings,
-        check_fixed_options,
         check_site_options,
         explain_differences,
         find_coordinator,
@@ -139,7 +137,6 @@ __all__ = [
     "DEFAULT_PORT",
     "DIFFERENT_WEIGHTS",
     "ENDING",
-    "EXAMPLES_HASH",
     "FINISHED",
     "FROZEN_PROPERTY",
     "HASH_BITS",
@@ -202,7 +199,6 @@ __all__ = [
     "Visit",
     "add_rollback",
     "check_address",
-    "check_fixed_options",
     "check_no_token",
     "check_same_coordinator",
     "check_site_options",
@@ -264,7 +260,7 @@ export_lazily(
     {
         "sites.definition": "FROZEN_PROPERTY LOCAL MAX_DEFINITION_BYTES "
         "JobDefinition Property Scalar compare_properties "
-        "format_difference hash_text make_definition_error parse_choice shorten EXAMPLES_HASH ORDER_SITE SPLIT_BATCHES "
+        "format_difference hash_text make_definition_error parse_choice shorten ORDER_SITE SPLIT_BATCHES "
         "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds read_heartbeat_seconds",
@@ -287,8 +283,7 @@ export_lazily(
         "sites.protocol.mesh": "Mesh Route",
         "sites.protocol.rounds": "Proposal RoundFunction",
         "sites.protocol.transfer": "Mean Replay State",
-        "sites.settings": "SiteHistory SiteSettings check_fixed_options check_site_options explain_differences "
-        "find_coordinator",
+        "sites.settings": "SiteHistory SiteSettings check_site_options explain_differences find_coordinator",
         "sites.transport.direct.store_client": "Coordinator",
         "sites.monitoring.job_log": "JobLog",
         "sites.transport.addresses": "DEFAULT_PORT check_address listen",

@@ -23,9 +23,7 @@ LOCAL = "(local)"
 """The value of an option that stands for code or for a path. Each site must name its own."""
 
 SPLIT_BATCHES = "split_batches"
-"""The option that tells whether the sites divide each batch. A job without it leaves that to its second site."""
-EXAMPLES_HASH = "examples_hash"
-"""The entry among the options of such a job that identifies the training examples of its first site."""
+"""The option that tells whether the sites divide each batch."""
 ORDER_SITE = "order_site"
 """The option with the name of the site whose order of the data all sites use, if they divide each batch."""
 

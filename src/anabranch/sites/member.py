@@ -4,7 +4,6 @@ Training code uses only `Membership` and its `board`. Their methods are collecti
 those that only report something.
 """
 
-import hashlib
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -14,13 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from torch import Tensor
-from torch.distributed import PrefixStore
 
-from anabranch.comm.base import Communicator, LinkUsage
-from anabranch.comm.processes import JOIN_SECONDS, load_backend, read_join_seconds, sharing_errors
-from anabranch.comm.torch.communicator import TorchCommunicator
-from anabranch.comm.torch.group import Rendezvous
-from anabranch.comm.torch.world import TorchSession
+from anabranch.comm.base import LinkUsage
+from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.errors import UsageError
 from anabranch.sites.board import JobBoard
 from anabranch.sites.definition import SPLIT_BATCHES, parse_choice
@@ -45,10 +40,9 @@ from anabranch.sites.protocol.rounds import Committed, Proposal, RoundProtocol
 from anabranch.sites.protocol.state_transfer import Received
 from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
-from anabranch.sites.settings import check_fixed_options as check_fixed_options  # deprecated
 from anabranch.sites.settings import check_site_options as check_site_options  # deprecated
 from anabranch.sites.system import WaitClock
-from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator
+from anabranch.sites.transport.direct.store_client import OLDER_SITES
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.launch_info import is_hosted
@@ -602,30 +596,6 @@ class Membership:
             if self._has_entered and self.processes.size == 1:
                 self._hooks.rescue()
             raise
-
-    @contextmanager
-    def connect_fixed(self, export: Export) -> Iterator[Communicator]:
-        """Wait until `min_replicas` sites have joined the job, and yield a communicator with one rank per site.
-
-        The ranks follow the order of the sites' names. `export` returns the training state to send to sites that join
-        during the wait. No site may leave or join afterwards.
-        """
-        settings = self.settings
-        assert isinstance(settings.coordinator, Coordinator)  # `check_fixed_options` has refused a relay.
-        members = list[str]()
-        while len(members) != settings.min_replicas:  # An empty round makes all agree on the list.
-            self.enter(export)
-            self.finish_round(self.start_round(Proposal(Arrival(0, REGULAR, 1), 0, [0.0], lambda *_: None)))
-            members = sorted(self._members)
-        self._members = members
-        timeout = read_join_seconds()
-        key = hashlib.sha256(f"{self.position} {settings.site_rank}".encode()).hexdigest()
-        store = PrefixStore(key, settings.coordinator.connect(timeout))
-        comm = TorchCommunicator.connect(
-            Rendezvous(store, members.index(self.name), len(members), self.protocol.address, timeout)
-        )
-        with sharing_errors(TorchSession(comm), load_backend("torch")):
-            yield comm
 
     def max_over_site(self, *numbers: int) -> list[int]:  # deprecated
         """Call `SiteProcesses.max`."""

@@ -22,7 +22,7 @@ from anabranch.sites.log.job import SITE_NAME, Job, get_size, is_sharded
 from anabranch.sites.system import System
 from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.store_client import Coordinator
-from anabranch.sites.transport.relay.tokens import Relay, find_relay, is_relay_address
+from anabranch.sites.transport.relay.tokens import Relay, find_relay
 from anabranch.utils.formatting import format_count
 from anabranch.utils.platforms import IS_WINDOWS
 
@@ -37,7 +37,7 @@ _PRECISION_REMEDY = "The trained weights need the same precision at all sites, w
 _BFLOAT16_REMEDY = "If a card lacks bfloat16, start the job without that, as with bf16=False or --bf16 false"
 _SIZE_REMEDY = (
     "Sites can differ in size only if each shards all parameters by rows, as fully_shard does, or none. Under tensor "
-    "parallelism, allreduce without a relay or an outer_optimizer, give all sites the same processes"
+    "parallelism or an outer_optimizer, give all sites the same processes"
 )
 
 
@@ -72,24 +72,6 @@ def check_site_options(name: object, min_replicas: object, deadline: object, sta
         raise UsageError(f"{flag('deadline')} must be a positive number of seconds, got {deadline!r}.")
 
 
-def check_fixed_options(
-    min_replicas: int | None, deadline: float | None, address: object = None, start_sites: int | None = None
-) -> None:
-    """Raise a `UsageError` unless the options suit allreduce with a coordinator at `address`.
-
-    Without a relay, it needs a fixed number of sites and waits for all. `min_replicas`, that number, must then be set.
-    `deadline`, the time to wait for a slow site, must be None.
-    """
-    if is_relay_address(address):
-        return
-    if start_sites is not None:
-        raise UsageError(f"allreduce always needs all of its sites. Remove {flag('start_sites')}, or use auto.")
-    if min_replicas is None:
-        raise UsageError(f"allreduce needs to know the number of sites, which is fixed. Set {flag('min_replicas')}.")
-    if deadline is not None:
-        raise UsageError(f"allreduce cannot leave out a slow site. Remove {flag('deadline')}, or use diloco.")
-
-
 @dataclass(frozen=True)
 class SiteHistory:
     """The facts that tell a site's job from an earlier one. `Recovery` uses it.
@@ -121,7 +103,6 @@ class SiteSettings:
         shared_settings: Settings that must be equal on all sites, by the name under which an error reports them.
         min_replicas: Number of sites below which the job waits.
         deadline: Seconds that a round waits for a slow site, or None to wait as long as it makes progress.
-        is_fixed: Whether the job takes no more than `min_replicas` sites.
         site_rank: Rank of this process within its site.
         needs_equal_sites: Whether all sites must have as many processes as this one, and hold the model alike.
         initial_sites: IDs of the sites that were started together with this one and hold the same state, including it.
@@ -144,7 +125,6 @@ class SiteSettings:
     shared_settings: Mapping[str, str]
     min_replicas: int = 1
     deadline: float | None = None
-    is_fixed: bool = False
     site_rank: int = 0
     needs_equal_sites: bool = False
     initial_sites: Sequence[str] = ()
@@ -172,7 +152,7 @@ class SiteSettings:
     @property
     def max_members(self) -> int:
         """The largest number of sites that the job can take."""
-        return self.min_replicas if self.is_fixed else sys.maxsize
+        return sys.maxsize
 
     @cached_property
     def definition(self) -> JobDefinition:

@@ -87,12 +87,12 @@ class Allreduce:
             content="gradients", by_allreduce=True, round_length=1, elementwise=is_plain, weight_steps=frozenset()
         )
         conflict = "balance" if self.balance else "" if is_plain else "push"
-        return replace(exchange, sites="fixed", site_conflict=conflict).with_codec(self.compress)
+        return replace(exchange, sites="exact", site_conflict=conflict).with_codec(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
-        if task.sites and not task.sites.membership.settings.is_fixed:
+        if task.sites:
             from anabranch.strategies.multisite.exact import train_exactly  # It loads the package `sites`.
 
             yield from train_exactly(task, task.sites, comm, self.rule, self.compress)

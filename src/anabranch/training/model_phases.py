@@ -26,7 +26,6 @@ from anabranch.objectives.evaluation.classification import GuessingCheck, comput
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.sharing import share_state
 from anabranch.optim.clipping import NormMode
-from anabranch.sites import SPLIT_BATCHES
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.registry.catalogue import name_of
@@ -55,7 +54,6 @@ from anabranch.training.inputs.data_servers import (
 from anabranch.training.inputs.own_rows import OwnRows
 from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.inspection.label_counting import share_label_counter
-from anabranch.training.joining.describing import get_job_value
 from anabranch.training.joining.splitting import ADDING, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
@@ -351,12 +349,12 @@ class ModelPhases(ResolvedPhases):
     def _split_batches(self, phase: Phase[Any], module: torch.nn.Module) -> tuple[Phase[Any], BatchShare | None]:
         """Return `phase` with the accumulation that the whole batch needs here, and this site's part of the batch."""
         options = self._run.config.parallel
-        splits = (
-            get_job_value(self._run.config, SPLIT_BATCHES) if self._site else options.batches_per_step < phase.workers
-        )
-        if is_checked():
-            splits = options.split_batches
-        if splits is False:
+        splits = options.batches_per_step < phase.workers
+        if self._site:
+            splits = bool(options.split_batches)
+        elif is_checked():
+            splits = options.split_batches is not False
+        if not splits:
             if self._site:
                 log_wrapped(f"{ADDING}.")
             return phase, None
@@ -369,7 +367,7 @@ class ModelPhases(ResolvedPhases):
             share.parts = phase.plan.finding.parts
             share.warning = phase.plan.finding.warning if self._replica.team.rank == 0 else ""
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
-        if self._site and splits:  # Otherwise it is said once the second site has decided.
+        if self._site:
             log_wrapped(describe_splitting(phase.batch) + limit)
         return replace(phase, plan=replace(phase.plan, accumulate=share.count_microbatches())), share
 

@@ -35,8 +35,7 @@ from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.objectives.outputs import LOSSES
 from anabranch.optim.settings import ADAMS
-from anabranch.sites import SPLIT_BATCHES
-from anabranch.strategies.multisite.shared_settings import check_suits_sites, describe_strategy, with_period
+from anabranch.strategies.multisite.shared_settings import describe_strategy, with_period
 from anabranch.strategies.one_process import OneProcess
 from anabranch.strategies.registry.declaration import rule_of
 from anabranch.training import plans
@@ -64,7 +63,6 @@ from anabranch.training.inputs.data import apply_class_weights
 from anabranch.training.inspection.label_counting import find_label_counter
 from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.inspection.part_comparison import compare_minibatches
-from anabranch.training.joining.describing import get_job_value
 from anabranch.training.language import check_model_fits
 from anabranch.training.muon import describe_muon
 from anabranch.training.outer_settings import resolve_outer_settings, resolve_period
@@ -162,7 +160,7 @@ def _compare_parts(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
     parallel = run.config.parallel
     phase = cast(Phase[Supervision], run.training)
     plan = phase.plan
-    splits = get_job_value(run.config, SPLIT_BATCHES) is not False if parallel.join else parallel.split_batches
+    splits = parallel.split_batches
     if not (is_checked() or (splits and (parallel.join or run.workers > 1))) or run.model.is_language_model:
         return run
     if any(p.is_meta for p in module.parameters()):
@@ -409,7 +407,6 @@ def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -
     phase = plans.plan_finetuning(config, user_objects.strategy)
     options.check_momentum()
     if config.parallel.join is not None:
-        check_suits_sites(phase.plan.strategy, "join", may_be_fixed=False)
         describe_strategy(with_period(phase.plan.strategy, 1), "join")
         if config.finetuning.finetune_workers == "one":
             notice(

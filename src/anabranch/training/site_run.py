@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from anabranch.backup import Uploader, format_job
-from anabranch.comm.base import Communicator, LinkUsage, get_link_usage, get_untimed
+from anabranch.comm.base import Communicator, LinkUsage, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
 from anabranch.errors import AnabranchError, StorageError, UsageError, flag, spell_options
@@ -23,7 +23,6 @@ from anabranch.models import DBN
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
 from anabranch.sites import (
-    SPLIT_BATCHES,
     UNKNOWN_MODEL,
     Hooks,
     JobDefinition,
@@ -72,10 +71,8 @@ from anabranch.training.joining.describing import (
     describe_preparation,
     describe_properties,
     describe_settings,
-    get_job_value,
 )
 from anabranch.training.joining.examples_hash import DataMarks, hash_training_examples
-from anabranch.training.joining.splitting import ADDING, describe_option, describe_splitting
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Plan
 from anabranch.training.replica import ModelReplica
@@ -88,7 +85,6 @@ from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 from anabranch.utils.means import WEIGHT, average_answers
 from anabranch.utils.notices import notice
-from anabranch.utils.status import log_wrapped
 
 _REPETITION = "#repetition"  # No site has this name.
 _UNEVEN = 1.3
@@ -187,7 +183,6 @@ class SiteRun:
     _phases: Sequence[JobPhase] = field(init=False)
     _received: TaskState | None = field(default=None, init=False)  # the state from which the next task continues
     _checked_names: set[str] = field(default_factory=set, init=False)
-    _knows_decision: bool = field(default=False, init=False)
     _next_gain_seconds: float = field(default=0.0, init=False)
 
     @property
@@ -395,9 +390,6 @@ class SiteRun:
     def _record_link(self, sites: ElasticGroup, seconds: float, earlier: LinkUsage, waited_earlier: float) -> None:
         usage = sites.membership.link_usage
         waited = sites.membership.waited - waited_earlier
-        if sites.fixed:
-            usage = get_link_usage(sites.fixed) or usage
-            waited = cast(Any, sites.fixed).time_spent().waiting
         meters = [usage.sent - earlier.sent, usage.seconds - earlier.seconds, seconds - waited, waited]
         self.journal.record_link(torch.tensor(meters, dtype=torch.float64, device="cpu"))
 
@@ -431,12 +423,11 @@ class SiteRun:
             find_coordinator(options.join, token_file=options.token_file),
             self._name,
             SiteProcesses(ranks.rank, ranks.size, ranks.allreduce, is_sharded=True),
-            strategy,
             definition,
             min_sites=options.min_replicas,
             start_sites=options.start_sites,
             deadline=options.deadline,
-            needs_equal_sites=needs_equal_sites(strategy, module, options.join) or is_divided_otherwise,
+            needs_equal_sites=needs_equal_sites(strategy, module) or is_divided_otherwise,
             remedies=REMEDIES,
             may_start=self.run.may_start_job,
             record=self._record,
@@ -464,7 +455,7 @@ class SiteRun:
         first = self._phases[0]
         module = self.replica.get_full_model(self._model)
         epoch_steps = first.epoch_steps or task.shard.steps
-        settings = describe_strategy(first.strategy, "join", run.config.parallel.join)
+        settings = describe_strategy(first.strategy, "join")
         settings |= describe_settings(run, total_steps, epoch_steps)
         if run.finetuning:
             last = describe_strategy(self._phases[-1].strategy, "join")
@@ -533,17 +524,6 @@ class SiteRun:
                 f"another site its own {fewest:.1f} times. To give a site more parts, name it like 0-1/3."
             )
 
-    def _note_decision(self, entry: Record) -> None:
-        """Say and store what the second site has decided, if this site had left the use of its batch open."""
-        splits = SPLIT_BATCHES in entry
-        is_open = get_job_value(self.run.config, SPLIT_BATCHES) is None and not self._knows_decision
-        if not (is_open and (splits or len(entry.get("members", ())) > 1)):
-            return
-        self._knows_decision = True
-        log_wrapped(describe_splitting(self._steps.batch) if splits else f"{ADDING}. {describe_option()}")
-        if self.folder:
-            self.folder.write_config(self.folder.read_config().with_options(split_batches=splits))
-
     def _show_gain(self, entry: Record) -> None:
         """Print the shares and the gain, at first soon and then ever more rarely."""
         if "gain" not in entry or not self._membership:
@@ -560,7 +540,6 @@ class SiteRun:
         if self.ranks.rank == 0:
             self._check_repetition(entry)
             self._check_parts(entry.get("members", ()))
-            self._note_decision(entry)
             if self._membership:
                 self._comparison.compare(self._membership)
             self._show_gain(entry)
@@ -596,6 +575,3 @@ def _continue_at(state: TaskState, task: Task, *, splits: bool) -> TaskState:
     tensors.pop(INTERVALS, None)  # The losses since the last evaluation belong to other weights.
     errors = tensors[JOINT_ERRORS].flatten()[1:].tolist() if JOINT_ERRORS in tensors else task.errors
     return continue_at_step(replace(state, tensors=tensors), task.shard, errors, has_evaluations=bool(task.eval_every))
-
-
-Site = SiteRun  # deprecated

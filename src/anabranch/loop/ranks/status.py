@@ -17,14 +17,11 @@ from anabranch.loop.ranks.connection import Replicas
 from anabranch.loop.setup import Setup
 from anabranch.loop.weight_edits import WeightEditDetector
 from anabranch.models.flat import FlatParameters
-from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
     from anabranch.loop.ranks.early_mean import EarlyMean
 
 _LOADING = -1  # in place of the position of a rank that loads a checkpoint
-_OUTSIDE = -2  # in place of that of a rank that exchanges something outside the strategy
-_POLLING = -3  # in place of that of a rank that would compare its metric with the others'
 _MAX_POSITION = 2**30  # so that the flags fit in 32 bits
 _CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they are also compared at powers of two
 
@@ -123,10 +120,6 @@ class StatusMessage(NamedTuple):
         )
 
 
-def _make_blank_message(position: int) -> StatusMessage:
-    return StatusMessage((position, position), (0, 0), False, False, False, False, False, False, False, [], [])
-
-
 class StatusExchange:
     """An allreduce of a few flags, by which the ranks check their step and learn of the user's changes to the module.
 
@@ -150,7 +143,6 @@ class StatusExchange:
         early: "EarlyMean | None",
     ) -> None:
         self._buffers = setup.buffers
-        self._events = setup.events
         self._padded_count = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
         self._number = number
         self._flat = flat
@@ -200,35 +192,8 @@ class StatusExchange:
             self.result = GroupStatus(frozen=set(self.shared_frozen))
         else:
             transfer.wait()
-            combined = StatusMessage.unpack(packed, count)
-            self.result = self._apply(self._exchange(message) if self._is_refused_poll(combined) else combined)
+            self.result = self._apply(StatusMessage.unpack(packed, count))
         return self.result
-
-    def offer_poll(self) -> bool:
-        """Return whether all ranks call this method next. Otherwise none of them polls from now on."""
-        return not self._is_refused_poll(self._exchange(_make_blank_message(_POLLING)))
-
-    def refuse_poll(self) -> None:
-        """Take part in the exchange of any rank that offers a poll, if one may. Collective."""
-        if self._events.may_poll:
-            self._is_refused_poll(self._exchange(_make_blank_message(_OUTSIDE)))
-
-    def _exchange(self, message: StatusMessage) -> StatusMessage:
-        packed = message.pack(self._padded_count)
-        post_flags(self._replicas.comm, packed, "max").wait()
-        return StatusMessage.unpack(packed, len(message.used))
-
-    def _is_refused_poll(self, combined: StatusMessage) -> bool:
-        """Return whether only some ranks have offered a poll. Their next exchange then belongs to this one's."""
-        first, last = combined.positions
-        if first != _POLLING or last == _POLLING:
-            return False
-        self._events.may_poll = False
-        notice(
-            "Only some sites have stepped their ReduceLROnPlateau, so from now on each acts on its own metric. Their "
-            "rates and weights may drift apart. To use the mean, step it after the same steps at all sites."
-        )
-        return True
 
     def _describe_replica(
         self, edits: WeightEditDetector, steps: int, *, loading: bool, for_gradient: bool

@@ -6,7 +6,7 @@ import platform
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -44,12 +44,9 @@ from anabranch.sites import (
     Lobby,
     Membership,
     Property,
-    Rejoined,
     Relay,
     SiteHistory,
     SiteProcesses,
-    State,
-    check_fixed_options,
     check_site_options,
     find_coordinator,
     is_relay_address,
@@ -63,7 +60,6 @@ from anabranch.strategies.multisite.opening import CommonLaunch, open_site
 from anabranch.strategies.multisite.shared_settings import (
     describe_module,
     describe_strategy,
-    has_fixed_sites,
     list_strategy_values,
     needs_equal_sites,
 )
@@ -98,7 +94,7 @@ class _Inspection(NamedTuple):
 
 
 class Site(NamedTuple):
-    """A site of a loop, with the communicator `comm` of its `strategy`. `group` is None if the sites are fixed."""
+    """A site of a loop, with the communicator `comm` of its `strategy`. `group` is None if it has no job."""
 
     name: str
     processes: SiteProcesses
@@ -151,12 +147,8 @@ class ElasticOptions:
             unused = "site" if self.site else "min_sites" if self.min_replicas else "deadline"
             unused = "examples_per_step" if batch else unused
             raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
-        describe_strategy(strategy, self._option, self.store, may_be_fixed=not self.survive)
-        if has_fixed_sites(strategy, self.store):
-            if self.split_batches:
-                raise UsageError("With allreduce, split_batches needs a coordinator with keys. Use that, or 'auto'.")
-            check_fixed_options(self.min_replicas, self.deadline, self.store, self.start_sites)
-        elif len(optimizers) > 1 and getattr(strategy, "proximal", None):
+        describe_strategy(strategy, self._option)
+        if len(optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
                 f"With {self._option}, proximal works with one optimizer, but got {len(optimizers)}. Use parameter "
                 "groups, or remove proximal."
@@ -215,10 +207,6 @@ class ElasticOptions:
         membership = options._open(coordinator, name, processes, inspection, strategy)
         undo.callback(membership.close)
         generators = SiteGenerators(membership, is_trainer=self.plan.is_offer)
-        while membership.settings.is_fixed:
-            with suppress(Rejoined):  # There is no state yet. `spread` broadcasts the module as usual.
-                comm = undo.enter_context(membership.connect_fixed(lambda: State(0, {})))
-                return Site(name, processes, comm, strategy, generators=generators)
         return self._make_site(inspection.state, membership, strategy, undo)._replace(generators=generators)
 
     def _adopt(
@@ -305,12 +293,11 @@ class ElasticOptions:
             coordinator,
             name,
             processes,
-            strategy,
             definition,
             min_sites=self.min_replicas,
             start_sites=self.start_sites,
             deadline=self.deadline,
-            needs_equal_sites=needs_equal_sites(strategy, module, coordinator),
+            needs_equal_sites=needs_equal_sites(strategy, module),
             launch=launch,
             remedies=_REMEDIES,
             history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
@@ -320,7 +307,7 @@ class ElasticOptions:
     def _may_be_exact(self, strategy: Strategy) -> bool:
         if catalogue.name_of(strategy) == AUTO:
             return self.split_batches or any(map(switches_weights, self.optimizers))
-        return exchange_of(strategy).sites == "fixed" and not has_fixed_sites(strategy, self.store)
+        return exchange_of(strategy).sites == "exact"
 
     def _make_site(self, state: SiteState, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
         steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
@@ -341,11 +328,11 @@ def make_checked_site(
 
 def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:
     """Return the strategy of a site that has named none: allreduce if these arguments allow it, and otherwise auto."""
-    if store is not None and not is_relay_address(store) and set(options) <= catalogue.find("allreduce").takes.keys():
-        with suppress(UsageError):
-            check_fixed_options(min_sites, deadline, store)
-            return "allreduce"
-    return AUTO
+    is_direct = store is not None and not is_relay_address(store)
+    has_number = min_sites is not None and deadline is None
+    return (
+        "allreduce" if is_direct and has_number and set(options) <= catalogue.find("allreduce").takes.keys() else AUTO
+    )
 
 
 def _report_unusable_gpu(device: torch.device) -> None:

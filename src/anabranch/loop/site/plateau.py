@@ -29,21 +29,12 @@ class SharedPlateau:
     """The patch of `scheduler`, which has no hooks, until `undo` closes.
 
     `find_step` returns the step at which the `workers` compare their metrics, or None if the job is past that decision.
-    `can_poll` returns whether they can. Otherwise the scheduler acts on this worker's metric.
     """
 
-    def __init__(
-        self,
-        scheduler: Any,
-        workers: Workers,
-        find_step: Callable[[], int | None],
-        can_poll: Callable[[], bool],
-        undo: ExitStack,
-    ) -> None:
+    def __init__(self, scheduler: Any, workers: Workers, find_step: Callable[[], int | None], undo: ExitStack) -> None:
         self._scheduler = scheduler
         self._workers = workers
         self._find_step = find_step
-        self._can_poll = can_poll
         self._initial_rates = [float(group["lr"]) for group in scheduler.optimizer.param_groups]
         replacements: dict[str, Callable[..., Any]] = {"step": self._step, "state_dict": self._read_state}
         for name, function in replacements.items():
@@ -74,11 +65,10 @@ class SharedPlateau:
         if (step := self._find_step()) is None:
             return
         mean, _ = self._workers.average_inside(float(metrics), 1.0)
-        if self._can_poll():
-            answers = self._workers.gather("plateau", step, {_METRIC: mean, **self.describe()}).values()
-            for answer in answers:
-                self.follow(answer)
-            mean = sum(answer[_METRIC] for answer in answers) / len(answers)
+        answers = self._workers.gather("plateau", step, {_METRIC: mean, **self.describe()}).values()
+        for answer in answers:
+            self.follow(answer)
+        mean = sum(answer[_METRIC] for answer in answers) / len(answers)
         type(self._scheduler).step(self._scheduler, mean, *args, **kwargs)
 
     def _read_state(self) -> dict[str, Any]:

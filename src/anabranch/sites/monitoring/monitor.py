@@ -14,7 +14,6 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.sites.definition import (
-    EXAMPLES_HASH,
     ORDER_SITE,
     SPLIT_BATCHES,
     JobDefinition,
@@ -209,10 +208,12 @@ def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[
         chosen = parse_choice(choice)
         if chosen.get("every") == 0:  # no local steps
             chosen = {"strategy": "allreduce", "compress": chosen.get("compress", "none")}
+        elif chosen:
+            chosen["strategy"] = "auto"
         options = {**options, **chosen}
     except UsageError:
         return {}
-    shown = {name: value for name, value in options.items() if name not in (EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES)}
+    shown = {name: value for name, value in options.items() if name not in (ORDER_SITE, SPLIT_BATCHES)}
     shown |= {SPLIT_BATCHES: True} if splits else {}
     return {to_standard_name(name): to_standard_value(name, value) for name, value in shown.items()}
 

@@ -321,7 +321,7 @@ class Admission:
             remedy = "Resume a site that has, or repeat that command here"
             self.warn("rollback", step, f"The job has gone back to step {step:,}, but this site has not. {remedy}.")
             return "outside", f"a site that has gone back to step {step:,}"
-        known_round = max(known_round, 0 if job.is_finished or settings.is_fixed else self._later_round)
+        known_round = max(known_round, 0 if job.is_finished else self._later_round)
         is_displaced = job.has_progress and not self._is_in(job) and self._compare_weights(job) != "replace"
         # A checkpoint from within the first round has all of its steps, and repeats it.
         has_first_round = known_round == 1 and self._origin.is_resumed and self._is_in(job)
@@ -384,7 +384,6 @@ class Admission:
             position=position,
             origin=job.origin._replace(rollbacks=rollbacks) if self._is_in(job) else self._origin,
             members=members,
-            is_fixed=settings.is_fixed,
             lineage=f"{self._site} {position.round}",
             start_sites=settings.start_sites,
             splits=settings.definition.splits,
@@ -413,7 +412,7 @@ class Admission:
                 lost_rounds=max(0, job.position.round + job.lost_rounds - position.round),
             )
         is_latest = self._has_contributed and position == job.position
-        is_complete = is_latest or settings.is_fixed or bool(settings.initial_sites)
+        is_complete = is_latest or bool(settings.initial_sites)
         expected = claimed.expected or position.sites
         if expected > 1 and position.round and not (claimed.awaited or claimed.expected):
             claimed = replace(claimed, awaited=self.recovery.names)

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.definition import JobDefinition, make_definition_error
-from anabranch.sites.log.events import Decide
 from anabranch.sites.log.heartbeats import SiteStatus
 from anabranch.sites.log.job import Job, Origin, Position, get_name, make_site_id, make_token
 from anabranch.sites.log.origins import Weights
@@ -126,21 +125,6 @@ class Lobby:
                 client.wait(client.job)
         seeds = statuses[0].seeds if statuses else None
         return seeds if seeds and len(seeds) == 2 and all(map(is_hash_seed, seeds)) else None
-
-    def decide(self, defined: DefinedJob, *, splits: bool) -> bool:
-        """Propose whether the `defined` job `splits` its batches, and return the decision, which may be another's."""
-        client = self._client
-        waited = WaitClock(client.system)
-        job_id = defined.position.job_id
-        while True:
-            client.refresh()
-            job = client.wait(client.job)
-            if job and job.attempt and job.position.job_id != job_id:
-                return splits  # `Admission` compares the site with the job that has replaced it.
-            if job and job.splits is not None:
-                return job.splits
-            client.post(Decide(job_id=job_id, splits=splits))
-            check_wait(client, waited.read(), self._limit, describe_coordinator(client))
 
     def hand_over(self) -> None:
         """Keep the turn until the site's own processes have connected, and then disconnect."""

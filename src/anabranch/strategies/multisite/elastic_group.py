@@ -18,7 +18,6 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
-from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import DivergedError
 from anabranch.models import extra_state
 from anabranch.sites import (
@@ -87,7 +86,6 @@ class ElasticGroup:
     Attributes:
         exact: The state for exact steps.
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
-        fixed: The communicator of all sites, if their number is fixed.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
         rate_factor: The factor on the inner learning rate, which makes up for the site's smaller part of the batch.
         statistics: The batch-norm statistics of all sites.
@@ -121,10 +119,8 @@ class ElasticGroup:
         self.statistics = SiteStatistics(self._module)
         membership.activity.find_activity = self._find_activity
         self.closing = Closing(membership, state, self.statistics)
-        self._undo = undo
         undo.callback(self.exact.exchange.release)
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
-        self.fixed: Communicator | None = None
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
         self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._is_ending = False
@@ -226,7 +222,7 @@ class ElasticGroup:
 
         With `may_load`, a saved state may still be loaded, and `confirm_entry` must be called after each step.
         """
-        if not (self.fixed or self._awaits_load):
+        if not self._awaits_load:
             self._task.settle()
             self.steps.report(self._task.steps)
             due_step = self.membership.enter(self._export, may_load=may_load, is_in_round=self.interruption.must_repeat)
@@ -243,20 +239,11 @@ class ElasticGroup:
         if has_loaded or self._task.steps > self._first_step:
             self.membership.confirm_entry(self._export)
 
-    def connect_fixed(self) -> Communicator:
-        """Like `enter`, for a job with a fixed number of sites. Return their communicator."""
-        comm = self._undo.enter_context(self.membership.connect_fixed(self._export))
-        self.fixed = wrap_for_device(comm, self._task.objective.weights.device)
-        self._store_position()
-        return self.fixed
-
     def end_step(self, *, is_skipped: bool = False) -> None:
         """Count the step that the task has just taken or skipped. Collective."""
         self._position_before_step = None
         self.steps.count(self._task.steps, is_skipped=is_skipped)
         self._trains_in_training_mode = self._module.training
-        if self.fixed:  # Each step is a round.
-            self._position[..., 1] = self._task.steps
 
     @contextmanager
     def synchronizing(self) -> Iterator[None]:
@@ -304,8 +291,6 @@ class ElasticGroup:
 
     def close(self) -> None:
         """Close the job together with the others, so that all have the same module."""
-        if self.fixed:
-            return
         fragments = self._roles.list_global_weights(self._task.registered)
         arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.loop.place.number)
         sums = self._add_over_shards(*sum_weights(fragments, self._layout), is_by_position=True)
@@ -658,8 +643,6 @@ class ElasticGroup:
             self._chooser.expect_newcomer()
         state = self._task.state()
         replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
-        if self.membership.settings.is_fixed:  # There are no global weights, so the local ones are sent in any scope.
-            replicated |= {name: state.tensors[name] for name in self._roles.list_names("local weights")}
         for name in self._roles.list_applied_updates(state.tensors):
             replicated.pop(name, None)
         for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
@@ -706,6 +689,3 @@ def _make_divergence_error(subject: str, steps: int) -> DivergedError:
     return DivergedError(
         f"{subject} not finite or far too large at step {steps:,}. To fix this, {DivergedError.remedy}."
     )
-
-
-Sites = ElasticGroup  # deprecated

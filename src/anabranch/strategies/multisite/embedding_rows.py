@@ -89,10 +89,9 @@ class EmbeddingRows:
             return {}
         levels = torch.cat([self._measure(piece, x, is_normalized=is_normalized(piece.number)) for piece in pieces])
 
-        def make_message(weight: float) -> Tensor | None:
-            job = self._membership.job  # A job that has left it open decides before its second site enters.
+        def make_message(weight: float) -> Tensor:
             header = torch.tensor([weight, factor], dtype=torch.float32, device="cpu")
-            return torch.cat([header.view(torch.uint8), levels]) if job and job.splits else None
+            return torch.cat([header.view(torch.uint8), levels])
 
         return {_NAME: Attachment(_TAG, make_message)}
 

@@ -54,7 +54,7 @@ class JobSteps:
     Attributes:
         batch: The number of examples in each step of the present task, or 0 if that is not known.
         length: The step at which the job ends, or 0 if that is not known.
-        share: The site's part of each batch of the present task, once it is known that the job splits its batches.
+        share: The site's part of each batch of the present task, if the job splits its batches.
         is_exact: Whether each step is a round of gradients, which no site can skip.
         wanted_ending: The ending that this site asks for in its rounds.
         last_batch: The `Arrival.batch_number` and `batch_mark` of the batch that the site has last read.
@@ -71,7 +71,6 @@ class JobSteps:
         self.skips_idle = skips_idle
         self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow
         self._is_batch_smaller = False
-        self._splits = bool(membership.settings.definition.splits)
         self.begin_task(0, 0)
 
     # The length.
@@ -99,12 +98,11 @@ class JobSteps:
         Args:
             steps: The steps that it has already taken.
             offset: The job's step at its step 0.
-            share: Its part of each batch, if the job splits its batches or may yet do so.
+            share: Its part of each batch, if the job splits its batches.
             is_queued: Whether it trains on a device for which the host only queues the work.
         """
         membership = self._membership
-        self._offered_share = share
-        self.share = share if self._splits else None
+        self.share = share
         self._offset = offset
         self.is_exact = False
         self._step_items: float | None = None
@@ -133,8 +131,6 @@ class JobSteps:
         self._due_step = self.to_task_step(due_job_step)
         self._clock.restart()
         job = self._membership.job
-        if self._offered_share and not self.share:  # The site's processes may have seen the job at different moments.
-            self._begin_to_split(*self._membership.processes.broadcast(bool(job and job.splits)))
         if not self.share:
             return
         if not job or due_job_step:
@@ -183,7 +179,7 @@ class JobSteps:
 
     def poll(self, steps: int) -> None:
         """Find out whether other sites wait at a step after `steps`. Collective, but only once for each step."""
-        if steps != self._polled_step and not self._membership.settings.is_fixed:
+        if steps != self._polled_step:
             self._polled_step = steps
             self._due_step = self.to_task_step(self._membership.find_due_step())
 
@@ -250,7 +246,6 @@ class JobSteps:
 
         All sites must call this at the same step, which is the one at which they apply that round.
         """
-        self._begin_to_split(commit and commit.splits)
         if commit and (ending := find_ending(commit)) is not Ending.NONE:
             self.ending = ending
         if self.share:
@@ -285,11 +280,6 @@ class JobSteps:
                 f"Because of max_share, the present sites take only {taken / batch:.0%} of each batch, so the result "
                 "differs from one site's. To wait for more sites instead, pass min_sites."
             )
-
-    def _begin_to_split(self, splits: object) -> None:
-        if splits:
-            self._splits = True
-            self.share = self._offered_share
 
     def _move_share(
         self, start: int, stop: int, before: int, sites: int, is_whole: int, parts: int, wants_parts: int

@@ -1,7 +1,7 @@
 """The one place that assembles a site, for `train`, `fit` and `spread` alike."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from anabranch.sites import (
     Coordinator,
@@ -15,7 +15,6 @@ from anabranch.sites import (
     SiteSettings,
     make_token,
 )
-from anabranch.strategies.multisite.shared_settings import has_fixed_sites
 from anabranch.utils.notices import forget_shown_notices
 
 
@@ -34,7 +33,6 @@ def open_site(
     coordinator: Coordinator | Relay,
     name: str,
     processes: SiteProcesses,
-    strategy: Any,
     definition: JobDefinition,
     *,
     min_sites: int | None,
@@ -48,7 +46,7 @@ def open_site(
     history: SiteHistory | None = None,
     max_share: float | None = None,
 ) -> Membership:
-    """Begin to connect the site `name`, which trains with `strategy`, and return its membership. Collective.
+    """Begin to connect the site `name`, and return its membership. Collective.
 
     The caller must close the result. `definition` describes the job as this site would start it. `record` is as in
     `Membership`, and `SiteSettings` describes the other arguments.
@@ -68,7 +66,6 @@ def open_site(
         definition.settings,
         min_sites or 1,
         deadline,
-        is_fixed=has_fixed_sites(strategy, coordinator),
         site_rank=processes.rank,
         needs_equal_sites=needs_equal_sites,
         initial_sites=initial_sites,

@@ -9,7 +9,7 @@ import torch
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE
-from anabranch.sites import Relay, Scalar, is_relay_address
+from anabranch.sites import Scalar
 from anabranch.strategies.multisite.model_meaning import is_divided_by_rows, list_parameters
 from anabranch.strategies.multisite.site_statistics import list_statistics
 from anabranch.strategies.registry import catalogue
@@ -18,29 +18,20 @@ from anabranch.utils.fields import find_unset_switches
 from anabranch.utils.option_names import to_standard_name
 
 
-def list_elastic_strategies() -> list[str]:
+def list_site_strategies() -> list[str]:
     """Return the names of the built-in strategies whose sites may fail and join."""
     entries = catalogue.CATALOGUE.items()
-    return [name for name, entry in entries if exchange_of(entry.make(DEFAULT_RULE)).sites == "elastic"]
+    return [AUTO, *(name for name, entry in entries if exchange_of(entry.make(DEFAULT_RULE)).sites != "none")]
 
 
-def has_fixed_sites(strategy: Any, coordinator: object) -> bool:
-    """Return whether the sites of `strategy` are fixed at that `coordinator` or address: allreduce without a relay."""
-    return exchange_of(strategy).sites == "fixed" and not (
-        isinstance(coordinator, Relay) or is_relay_address(coordinator)
-    )
-
-
-def check_suits_sites(strategy: Any, option: str, *, may_be_fixed: bool = True) -> None:
+def check_suits_sites(strategy: Any, option: str) -> None:
     """Raise a `UsageError` that names `option` if no settings of `strategy` let it train across sites."""
-    name = catalogue.name_of(strategy)
-    exchange = exchange_of(strategy)
-    if exchange.sites == "none" or (exchange.sites == "fixed" and not may_be_fixed):
-        *others, last = list_elastic_strategies()
-        fixed = ", or allreduce" if may_be_fixed else ""
+    if exchange_of(strategy).sites == "none":
+        name = catalogue.name_of(strategy) or type(strategy).__name__
+        *others, last = list_site_strategies()
         raise UsageError(
-            f"{flag(option)} does not work with {name or type(strategy).__name__}, which cannot lose or gain a site. "
-            f"Use {AUTO}, {', '.join(others)} or {last}{fixed}."
+            f"{flag(option)} does not work with {name}, which cannot lose or gain a site. Use {', '.join(others)} or "
+            f"{last}."
         )
 
 
@@ -49,23 +40,17 @@ def with_period(strategy: Any, epoch_steps: int) -> Any:
     return replace(strategy, every=epoch_steps) if exchange_of(strategy).round_length == "epoch" else strategy
 
 
-def describe_strategy(
-    strategy: Any, option: str, address: object = None, *, may_be_fixed: bool = True
-) -> dict[str, str]:
-    """Return the settings of `strategy` that all sites must share, or raise an error if `option` does not suit it.
-
-    `address` is that of the coordinator.
-    """
-    check_suits_sites(strategy, option, may_be_fixed=may_be_fixed)
+def describe_strategy(strategy: Any, option: str) -> dict[str, str]:
+    """Return the settings of `strategy` that all sites must share, or raise an error if `option` does not suit it."""
+    check_suits_sites(strategy, option)
     exchange = exchange_of(strategy)
     if exchange.round_length == "epoch":
         raise UsageError(f"{flag(option)} needs rounds of a number of steps, not of an epoch. Set {flag('every')}.")
     if exchange.site_conflict:
         raise UsageError(f"{flag(option)} cannot be combined with {flag(exchange.site_conflict)}. Remove one of them.")
-    is_elastic = not has_fixed_sites(strategy, address)
-    if is_elastic and exchange.sites == "fixed" and strategy.overlap:
-        raise UsageError(f"Through a relay, allreduce sends after the backward pass. Remove {flag('overlap')}.")
-    if is_elastic and parse_powersgd_rank(exchange.codec):
+    if exchange.sites == "exact" and strategy.overlap:
+        raise UsageError(f"Sites decide by themselves when their gradients leave. Remove {flag('overlap')}.")
+    if parse_powersgd_rank(exchange.codec):
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
     values = {f.name: getattr(strategy, f.name) for f in fields(strategy)} | find_unset_switches(strategy)
     options = {
@@ -87,10 +72,9 @@ def list_strategy_values(strategy: Any) -> dict[str, Scalar]:
     return {"strategy": name, **plain}
 
 
-def needs_equal_sites(strategy: Any, module: torch.nn.Module, coordinator: object = None) -> bool:
+def needs_equal_sites(strategy: Any, module: torch.nn.Module) -> bool:
     """Return whether all sites that train `module` with `strategy` must have the same processes."""
-    is_special = has_fixed_sites(strategy, coordinator) or getattr(strategy, "outer_optimizer", None) is not None
-    return is_special or not is_divided_by_rows(module)
+    return getattr(strategy, "outer_optimizer", None) is not None or not is_divided_by_rows(module)
 
 
 def _describe_dtype(parameter: torch.Tensor) -> str:

@@ -400,7 +400,7 @@ class Tuner(Chooser):
         text = self.text
         if self.choice.is_exact and job and len(job.members) == 1 and membership.position.sites <= 1:
             newcomer = max((each["round_trip"] for each in job.candidates.values()), default=0)
-            conditions = self._review.conditions._replace(steps=self._task.total_steps, is_split=bool(job.splits))
+            conditions = self._review.conditions._replace(steps=self._task.total_steps)
             guess = guess_link(conditions, estimate_round_trip(job.round_trip, newcomer))
             text = _to_text(trial) if (trial := choose_trial(guess, self._given)) else ""
         if (text := membership.processes.broadcast_text(text)) != self.text:
@@ -409,19 +409,13 @@ class Tuner(Chooser):
     def _review_round(self, commit: Commit) -> Choice | None:
         is_exact = self.choice.is_exact
         # Trainers agree on their length only after their strategies have started.
-        conditions = self._review.conditions._replace(
-            steps=self._task.total_steps, is_split=commit.splits is not False if is_exact else bool(commit.splits)
-        )
+        conditions = self._review.conditions._replace(steps=self._task.total_steps)
         self._review.conditions = conditions._replace(
             may_be_exact=is_exact, has_different_data=has_different_data(commit.arrivals.values())
         )
-        if is_exact and not conditions.must_be_exact:
-            if DIFFERENT_WEIGHTS in commit.dropped.values():
-                self._reason = "because the same gradients have given them different weights"
-            elif not conditions.is_split:
-                self._reason = "because each adds a batch of its own"
-            if self._reason:
-                return choose_probe(conditions.weights, self._given)
+        if is_exact and not conditions.must_be_exact and DIFFERENT_WEIGHTS in commit.dropped.values():
+            self._reason = "because the same gradients have given them different weights"
+            return choose_probe(conditions.weights, self._given)
         members = set(commit.arrivals)
         if members != self._members:
             self._members = members

@@ -74,8 +74,8 @@ class Exchange:
         client_fraction: Fraction of the workers that train in each round.
         synchronous_epochs: Number of epochs of gradient averaging before the first round. None means half of them.
         local_gradients: Whether it calls `objective.gradient` only for local steps, without communicating.
-        sites: Whether separately started sites can run it: "elastic" if they may fail and join, "fixed" if their
-            number must not change, and otherwise "none". A subclass does not inherit it.
+        sites: Whether separately started sites can run it: "elastic" if they take local steps, "exact" if they
+            share every step, and otherwise "none". A subclass does not inherit it.
         site_conflict: The name of an option whose value rules out separately started sites all the same, or "".
     """
 
@@ -90,7 +90,7 @@ class Exchange:
     client_fraction: float = 1.0
     synchronous_epochs: int | None = 0
     local_gradients: bool = False
-    sites: Literal["elastic", "fixed", "none"] = "none"
+    sites: Literal["elastic", "exact", "none"] = "none"
     site_conflict: str = ""
 
     @property

@@ -10,7 +10,7 @@ from anabranch.utils.shares import Parts
 class BatchShare:
     """The positions in each batch that a site trains on. Its `Shard` reads them.
 
-    `JobSteps` moves them, or the `LoadBalancer` if the workers or sites are fixed.
+    `JobSteps` moves those of a site, and the `LoadBalancer` those of a worker.
 
     Args:
         batch: The examples in a step of the whole job, or 0 while a user's loop has yet to name its loader.

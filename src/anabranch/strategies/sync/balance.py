@@ -40,7 +40,7 @@ class LoadBalancer:
 
     Args:
         task: This rank's task. The fraction of each rank is saved in its checkpoints.
-        comm: Communicator of the workers. A site passes its own, and calls `connect` once it has the other sites.
+        comm: Communicator of the workers.
 
     Attributes:
         rate_factor: The factor on the learning rate of local steps on split batches, and otherwise None.
@@ -54,7 +54,7 @@ class LoadBalancer:
                 f"{flag('balance')}."
             )
         self._task, self._comm = task, comm
-        size = task.sites.workers if task.sites else comm.size
+        size = comm.size
         self._fractions = torch.full((size,), 1 / size, dtype=torch.float64)
         task.keep("parts", self._fractions, scope="replicated")
         self._round = torch.zeros(2, dtype=torch.float64)  # local and global examples since the last `weight` call
@@ -67,24 +67,17 @@ class LoadBalancer:
             self._timing = torch.zeros(2, dtype=torch.float64)  # seconds and examples, as comparisons span epochs
             task.keep("rate factor of workers", self._factor.state, scope="replicated")
             task.keep("timing", self._timing)
-            self.connect(comm)
+            if self._share.unit > 1:
+                parts = torch.tensor([self._share.parts.value], device="cpu")
+                get_untimed(comm).allreduce(parts, "max")
+                self._share.job_parts = Parts(int(parts))
+            self._move_share(self._share)
 
     @classmethod
     def create(cls, task: Task, comm: Communicator, *, is_requested: bool) -> "LoadBalancer | None":
-        """Return a balancer if one `is_requested` for several workers, or if fixed workers or sites split batches."""
-        is_fixed = task.sites.membership.settings.is_fixed if task.sites else comm.size > 1
-        is_split = is_fixed and getattr(task.shard, "share", None)  # A user's own loop has no real shard.
-        return cls(task, comm) if is_split or (is_requested and comm.size > 1) else None
-
-    def connect(self, comm: Communicator) -> None:
-        """Divide the batches among the ranks of `comm` from now on."""
-        self._comm = comm
-        if share := self._share:
-            if share.unit > 1:
-                parts = torch.tensor([share.parts.value], device="cpu")
-                get_untimed(comm).allreduce(parts, "max")
-                share.job_parts = Parts(int(parts))
-            self._move_share(share)
+        """Return a balancer for several workers, if one `is_requested` or if they split their batches."""
+        is_split = getattr(task.shard, "share", None)  # A user's own loop has no real shard.
+        return cls(task, comm) if comm.size > 1 and (is_split or is_requested) else None
 
     def batches(self, own: Iterator[Batch] | None = None) -> Iterator[Batch]:
         """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed.
@@ -181,9 +174,6 @@ class LoadBalancer:
         """Move the shares of split batches, if that would clearly shorten the longest step. Collective."""
         seconds, examples = self._timing.tolist()
         self._timing.zero_()
-        if sites := self._task.sites:  # The processes of a site must agree.
-            [seconds] = sites.membership.processes.sum(seconds)
-            seconds /= sites.membership.processes.size
         if (speeds := self._gather_speeds(seconds, examples)) is None:
             return
         present, proposed = (torch.tensor(self._count(share, each)) / speeds for each in (self._fractions, speeds))
@@ -196,7 +186,7 @@ class LoadBalancer:
         if pieces < len(fractions):
             raise UsageError(
                 f"A batch of {share.batch:,} is too small for {len(fractions):,} parts of at least {share.least:,}. "
-                f"Use a {flag('batch_size')} of {len(fractions) * share.least:,} or more, or fewer workers or sites."
+                f"Use a {flag('batch_size')} of {len(fractions) * share.least:,} or more, or fewer workers."
             )
         microbatches = share.batch // share.unit
         if share.job_parts is Parts.DIFFERENT and microbatches >= len(fractions):

@@ -275,10 +275,7 @@ class Averager:
         push: Push = GRADIENTS,
         weight_by_examples: bool = False,
     ) -> None:
-        if (sites := task.sites) and sites.membership.settings.is_fixed:
-            comm, sites = sites.connect_fixed(), None
-            if balancer:
-                balancer.connect(comm)
+        sites = task.sites
         self._sites = sites
         self.weight: Callable[[], float] | None = None
         if weight_by_examples:

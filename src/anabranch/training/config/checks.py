@@ -11,7 +11,6 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import ADAMS, DECAYING
 from anabranch.sites import (
     Coordinator,
-    check_fixed_options,
     check_no_token,
     check_site_options,
     is_relay_address,
@@ -366,11 +365,9 @@ def _check_join(config: Config) -> None:
         if parallel.start_sites:  # A program that runs a plan's command alone may remove only the older options.
             notice(f"{flag('start_sites')} has no effect without {flag('token_file')} or {flag('join')}.")
         return
-    if parallel.strategy == "allreduce":
-        check_fixed_options(parallel.min_replicas, parallel.deadline, parallel.join, parallel.start_sites)
-    if config.model.description.kind == "dbn" and "allreduce" in config.strategy_names:
+    if config.model.description.kind == "dbn" and parallel.strategy == "allreduce":
         raise UsageError(
-            f"A DBN, which is the default model, cannot train across sites with allreduce. Use "
+            f"A DBN, which is the default model, cannot pretrain across sites with allreduce. Use "
             f"{flag('strategy', 'auto')} or averaging, or another {flag('model')}."
         )
 

@@ -226,9 +226,9 @@ class _Processes:
     split_batches: bool | None = None
     """Let the sites or workers divide each batch by their speeds, instead of adding one each.
     The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once.
-    Default: on for a job with auto whose second site has the same examples and names no batch."""
+    Default: on for a job with auto or without a strategy, unless its first site has a name like 1/2."""
     order_site: tyro.conf.Suppress[str | None] = None
-    """In a job that splits its batches or may yet do so, the first site, whose order of the data all sites use."""
+    """In a job that splits its batches, the first site, whose order of the data all sites use."""
     microbatch_size: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)
     """In such a job, the `batch_size` that this site was given in place of the job's."""
     deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)

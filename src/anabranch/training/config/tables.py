@@ -109,6 +109,8 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     parallel = tables.get("parallel")
     if is_stored_run and not with_out and isinstance(parallel, dict) and is_relay_address(parallel.get("join")):
         parallel.pop("site", None)  # The name came from that run's token.
+    if is_stored_run and isinstance(parallel, dict) and parallel.get("join"):
+        _upgrade_site(parallel)
     training = tables.get("training")
     if is_stored_run and with_out and isinstance(training, dict) and training.get("optimizer") == OPTIMIZER_FUNCTION:
         del training["optimizer"]
@@ -116,6 +118,16 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         unused = with_model_defaults(base, config.model.model).training.optimizer
         return config.with_options(optimizer=ReplacedOptimizer(unused))
     return apply_tables(base, tables, str(path))
+
+
+def _upgrade_site(parallel: dict[str, Any]) -> None:
+    """Convert the stored `parallel` options of a site whose job had a mode that no longer exists."""
+    if parallel.get("order_site"):  # The job had left this to its second site.
+        parallel.setdefault("split_batches", True)
+    if parallel.get("strategy") == "allreduce":  # Without a relay, a fixed number of sites could use these.
+        parallel.pop("overlap", None)
+        if str(parallel.get("compress")).startswith("powersgd"):
+            del parallel["compress"]
 
 
 def list_file_options(path: Path) -> set[str]:

@@ -9,8 +9,8 @@ import re
 from collections.abc import Mapping
 
 from anabranch.errors import UsageError
-from anabranch.sites import EXAMPLES_HASH, LOCAL, Scalar, make_definition_error
-from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
+from anabranch.sites import LOCAL, Scalar, make_definition_error
+from anabranch.strategies.multisite.shared_settings import list_site_strategies
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.kinds import HOLDOUT_OPTIONS, PUBLISHED_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.model import ModelDescription
@@ -25,8 +25,6 @@ _MAX_LAYERS = 1000  # Even a model without weights takes time and memory for eac
 def check_options(options: Mapping[str, Scalar]) -> None:
     """Raise a `UsageError` unless a site may adopt the `options` of a definition."""
     for name, value in options.items():
-        if name == EXAMPLES_HASH:  # It is only compared.
-            continue
         if name not in (*PUBLISHED_OPTIONS, *SPLIT_OPTIONS, *HOLDOUT_OPTIONS, "eval_every"):
             raise make_definition_error(f"it sets {name!r}, which is not an option of a job")
         if (value == LOCAL and name in _MAY_BE_LOCAL) or (value is None and name == "epochs"):
@@ -36,7 +34,7 @@ def check_options(options: Mapping[str, Scalar]) -> None:
         except UsageError:
             raise make_definition_error(f"its option {name} has the invalid value {value!r}") from None
     for strategy in (options.get("strategy"), options.get("finetune_strategy", AUTO)):
-        if strategy not in (*list_elastic_strategies(), AUTO, "allreduce"):
+        if strategy not in list_site_strategies():
             raise make_definition_error(f"its strategy {strategy!r} is not a built-in one for sites")
     if (tokenizer := options.get("tokenizer")) not in (None, LOCAL) and not _HUB_NAME.fullmatch(str(tokenizer)):
         raise make_definition_error(f"its tokenizer {tokenizer!r} is a path")

@@ -13,7 +13,6 @@ from anabranch.data import Preparation
 from anabranch.errors import flag
 from anabranch.models.pretrained import PretrainedTokenizer
 from anabranch.sites import (
-    EXAMPLES_HASH,
     LOCAL,
     MAX_DEFINITION_BYTES,
     SPLIT_BATCHES,
@@ -24,7 +23,7 @@ from anabranch.sites import (
 )
 from anabranch.strategies.multisite.checksums import project_values
 from anabranch.strategies.multisite.joint_stopping import may_stop_early
-from anabranch.strategies.multisite.shared_settings import has_fixed_sites, list_strategy_values
+from anabranch.strategies.multisite.shared_settings import list_strategy_values
 from anabranch.training.config.kinds import (
     BATCH_OPTIONS,
     HOLDOUT_OPTIONS,
@@ -34,7 +33,6 @@ from anabranch.training.config.kinds import (
     list_published,
 )
 from anabranch.training.config.schema import Config
-from anabranch.training.joining.examples_hash import hash_training_examples
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.option_names import to_standard_name
@@ -96,7 +94,7 @@ def get_job_value(config: Config, name: str) -> Any:
     """Return the option `name` of `config` as a definition has it."""
     value = config[name]
     if name == SPLIT_BATCHES:
-        return None if value is None and config.parallel.order_site else bool(value)  # Only a new job leaves it open.
+        return bool(value)
     if name == "epochs":
         return config.training.epoch_limit
     if name in ("clip_norm", "finetune_clip_norm") and value == math.inf:
@@ -116,8 +114,6 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
     """Return the values of the training options that must be equal at all sites."""
     names = (*JOB_TOPICS["optimizer"], *JOB_TOPICS["schedule"], "epochs", "max_steps", "penalty", "seed")
     values = {name: get_job_value(run.config, name) for name in names}
-    if has_fixed_sites(run.training.plan.strategy, run.config.parallel.join):
-        values |= {name: run.config[name] for name in BATCH_OPTIONS}
     if may_stop_early(run.training.plan.stopping):
         values |= {name: run.config[name] for name in JOB_TOPICS["stopping"]}
         values[_INTERVAL] = run.config.training.eval_every or run.config.training.epoch_steps or epoch_steps
@@ -129,9 +125,7 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
 
 
 def _describe_batch(run: ResolvedRun) -> dict[str, Scalar]:
-    options = {name: run.config[name] for name in (SPLIT_OPTIONS if run.finetuning else BATCH_OPTIONS)}
-    is_open = get_job_value(run.config, SPLIT_BATCHES) is None
-    return options | ({EXAMPLES_HASH: hash_training_examples(run.dataset)} if is_open else {})
+    return {name: run.config[name] for name in (SPLIT_OPTIONS if run.finetuning else BATCH_OPTIONS)}
 
 
 def describe_properties(run: ResolvedRun) -> dict[str, Property]:

@@ -60,10 +60,7 @@ from anabranch.training.joining.describing import (
 )
 from anabranch.training.joining.splitting import (
     adopt_changed_batch,
-    describe_option,
-    find_reason_to_add,
-    has_first_examples,
-    leave_open,
+    choose_splitting,
     list_batch_options,
 )
 from anabranch.training.resume import describe_fresh_start, is_missing_path
@@ -169,7 +166,7 @@ class Joiner:
             return self._adopt(config, job)
         # Sites that start together read their data at the same time, and a mistake needs no coordinator to be found.
         try:
-            run = self._resolve(config, leave_open(config))
+            run = self._resolve(config, choose_splitting(config))
         except (UsageError, DataError):
             if lobby.has_predecessor() and (job := lobby.wait_for_turn()):
                 return self._adopt(config, job)
@@ -185,37 +182,14 @@ class Joiner:
             notice("The preparation of the data is too large to publish, so other sites must arrive at the same one.")
         if preparation and "table" in preparation:  # This site reads its table as the others will.
             with hiding_status():
-                return self._resolve(config, leave_open(config), preparation)
+                return self._resolve(config, choose_splitting(config), preparation)
         return run
 
     def _adopt(self, config: Config, job: DefinedJob) -> ResolvedRun:
+        """Return the run of a new site of `job`."""
         _check_backup(config, job.position)
-        if job.splits is not None or ORDER_SITE not in job.definition.options:
-            return self._adopt_with(config, job, splits=bool(job.splits))
-        assert self._lobby is not None
-        reason = find_reason_to_add(config, self.given)
-        run = self._adopt_with(config, job, splits=not reason)
-        if not (reason or config.parallel.split_batches or has_first_examples(run, job.definition)):
-            reason = "this site has other training examples than the first"
-            run = self._stop_splitting(run)
-        splits = self._lobby.decide(job, splits=not reason)
-        if splits == bool(reason):  # Another site has decided meanwhile.
-            del run
-            return self._adopt_with(config, job, splits=splits)
-        if reason and config.parallel.split_batches is None:
-            log_wrapped(f"The job does not split its batches, because {reason}. {describe_option()}")
-        return run
-
-    def _stop_splitting(self, run: ResolvedRun) -> ResolvedRun:
-        """Return `run` with a batch of its own, of the same size. Nothing else has depended on that yet."""
-        changes = {SPLIT_BATCHES: False, ORDER_SITE: None}
-        adopted, *rest = json.loads(self._adoption)
-        self._adoption = json.dumps([adopted | changes, *rest])
-        return replace(run, config=run.config.with_options(**changes))
-
-    def _adopt_with(self, config: Config, job: DefinedJob, *, splits: bool) -> ResolvedRun:
-        """Return the run of a new site of `job`, whose sites divide each batch if it `splits`."""
-        options = read_job_options(job.definition) | list_batch_options(job.definition, self.given, splits=splits)
+        splits = job.definition.splits
+        options = read_job_options(job.definition) | list_batch_options(job.definition, self.given)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
         compared = set(self.given) - {ORDER_SITE}
@@ -333,7 +307,7 @@ class Joiner:
         definition = job.definition if job else _read_definition(checkpoints)
         if definition is None or definition.min_sites == (config[_MIN_SITES] or 1):
             return {}
-        return {_MIN_SITES: read_job_options(definition)[_MIN_SITES]}
+        return {_MIN_SITES: definition.min_sites}
 
 
 def _check_files(config: Config) -> None:
@@ -364,10 +338,8 @@ def _read_definition(checkpoints: list[Path]) -> JobDefinition | None:
 
 
 def _has_definition(run: ResolvedRun, defined: DefinedJob) -> bool:
-    """Return whether `run` has arrived at the definition of a job by itself. A job that was left open never fits."""
+    """Return whether `run` has arrived at the definition of a job by itself."""
     job = defined.definition
-    if job.splits is None and ORDER_SITE in job.options:
-        return False
     options = {_MIN_SITES: 1} | describe_options(run)
     has_preparation = json.dumps(describe_preparation(run)) == json.dumps(job.preparation)
     has_meaning = not compare_properties(describe_properties(run), job.properties)

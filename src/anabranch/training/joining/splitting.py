@@ -1,14 +1,9 @@
-"""Whether the sites of a job divide each batch or add one each, and the options that follow from that for a new site.
-
-A new job with `auto` may leave it open. Its first site trains in the same way in both cases for as long as it is alone,
-and the second site decides for good.
-"""
+"""Whether the sites of a job divide each batch or add one each, and the options that follow from that."""
 
 from collections.abc import Collection
 from typing import Any
 
-from anabranch.errors import flag
-from anabranch.sites import EXAMPLES_HASH, ORDER_SITE, SPLIT_BATCHES, JobDefinition
+from anabranch.sites import ORDER_SITE, SPLIT_BATCHES, JobDefinition
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.checks import find_split_conflict
 from anabranch.training.config.kinds import BATCH_OPTIONS, SPLIT_OPTIONS
@@ -16,8 +11,6 @@ from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.checking import check_options
-from anabranch.training.joining.examples_hash import hash_training_examples
-from anabranch.training.run import ResolvedRun
 from anabranch.utils.formatting import format_count
 
 ADDING = "Each site adds a batch of its own to every step"
@@ -28,39 +21,22 @@ def describe_splitting(batch: int) -> str:
     return f"The sites split each batch of {format_count(batch, 'example')} by their speeds."
 
 
-def describe_option() -> str:
-    """Return the sentence that tells the sites of a job that has come to add its batches about the other way."""
-    return f"To end sooner instead, start a new job with {flag(SPLIT_BATCHES)}."
-
-
-def leave_open(config: Config) -> dict[str, Any]:
-    """Return the options with which a new job leaves the decision to its next site, if it can."""
-    config = with_site_strategy(config)
-    parallel = config.parallel
+def choose_splitting(config: Config) -> dict[str, Any]:
+    """Return the options on the use of the batch for a new job whose first site has that `config`."""
+    parallel = with_site_strategy(config).parallel
     if parallel.split_batches:
         return {}
-    is_open = parallel.split_batches is None and parallel.strategy == AUTO and not find_split_conflict(config)
-    is_open = is_open and not config["weight_by_examples"]  # That option suits sites with different data.
-    # The options may come from the file of another run, with that one's site.
-    return {ORDER_SITE: parallel.site if is_open and not parse_site_part(parallel.site or "") else None}
+    # A name that selects a part of the data, and weights by examples, suit sites with different data.
+    has_own_data = parse_site_part(parallel.site or "") or config["weight_by_examples"]
+    is_left_to_us = parallel.split_batches is None and parallel.strategy == AUTO
+    if is_left_to_us and not (has_own_data or find_split_conflict(config)):
+        return {SPLIT_BATCHES: True, ORDER_SITE: parallel.site}
+    return {ORDER_SITE: None}  # The options may come from the file of another run, with that one's site.
 
 
-def find_reason_to_add(config: Config, given: Collection[str]) -> str:
-    """Return why the site of `config` makes an open job add its batches, as far as its `given` options tell, or ""."""
-    if config.parallel.split_batches is not None:
-        return "" if config.parallel.split_batches else "this site has asked for that"
-    if named := [name for name in SPLIT_OPTIONS if name in given]:
-        return f"this site has named a {flag(named[0])}"
-    return "this site's name selects a part of the data" if parse_site_part(config.parallel.site or "") else ""
-
-
-def has_first_examples(run: ResolvedRun, job: JobDefinition) -> bool:
-    """Return whether `run` has the training examples of the first site of an open `job`."""
-    return hash_training_examples(run.dataset) == job.options.get(EXAMPLES_HASH)
-
-
-def list_batch_options(job: JobDefinition, given: Collection[str], *, splits: bool) -> dict[str, Any]:
-    """Return the options on batches that a site with these `given` ones takes from a `job` that `splits` or not."""
+def list_batch_options(job: JobDefinition, given: Collection[str]) -> dict[str, Any]:
+    """Return the options on batches that a site with these `given` ones takes from its `job`."""
+    splits = bool(job.splits)
     has_own_batch = not splits and any(name in given for name in SPLIT_OPTIONS)
     batch = {name: job.options[name] for name in SPLIT_OPTIONS if name in job.options and not has_own_batch}
     return batch | {SPLIT_BATCHES: splits, ORDER_SITE: job.options.get(ORDER_SITE) if splits else None}
