@@ -15,7 +15,7 @@ import anabranch.sites
 
 ROOT = Path(anabranch.__file__).parent
 LOOP_CODE = ("feed/", "check/", "loop/", "integrations/")
-OPENING = "strategies/multisite/opening.py"
+OPENING = "job/opening.py"
 PACKAGE_SUMMARIES = re.findall(
     r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE
 )
@@ -130,7 +130,7 @@ def list_users(pattern):
 @pytest.mark.slow
 def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
     calls = r"\.(find_due_step|report_step|report_length|board\.agree_on_length)\("
-    assert list_users(calls) == {"strategies/multisite/job_steps.py"}
+    assert list_users(calls) == {"job/job_steps.py"}
     assert not list_users(r"[-+] [\w.()]*step_offset|step_offset [-+]")
     assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
 

@@ -23,10 +23,10 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
+from anabranch.job import exact_steps as exact
+from anabranch.job.elastic_group import ElasticGroup
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
-from anabranch.strategies.multisite import exact
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from harness.flower_site import join_flower
 from harness.torchft_site import join_torchft
 

@@ -56,11 +56,11 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 
 import anabranch
 from anabranch.comm.compression import streamed_mean
+from anabranch.job.elastic_group import ElasticGroup
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.exchange import Exchanger
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.training.run_directory import list_checkpoints
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

@@ -9,11 +9,11 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.job.model_meaning import describe_meaning
+from anabranch.job.shared_settings import describe_module
 from anabranch.loop.wrappers import BufferBroadcast
 from anabranch.models.flat import FlatParameters
 from anabranch.sites import compare_properties
-from anabranch.strategies.multisite.model_meaning import describe_meaning
-from anabranch.strategies.multisite.shared_settings import describe_module
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_device
 from anabranch.utils.nvidia import explain_missing_kernels

@@ -15,7 +15,7 @@ SOURCES = (
     "loop/**/*.py",
     "feed/*.py",
     "check/*.py",
-    "strategies/multisite/*.py",
+    "job/*.py",
     "strategies/sync/*.py",
     "strategies/base.py",
     "training/site_run.py",

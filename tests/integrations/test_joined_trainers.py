@@ -16,9 +16,9 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
+from anabranch.job import tuner
 from anabranch.loop.handle import get_progress
 from anabranch.models import extra_state
-from anabranch.strategies.multisite import tuner
 from anabranch.utils import gpus
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]

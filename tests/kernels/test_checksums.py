@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from anabranch.strategies.multisite.checksums import summarize
+from anabranch.job.checksums import summarize
 
 pytest.importorskip("numba")
 

@@ -19,11 +19,11 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.comm.compression import streamed_mean
+from anabranch.job import checksums, tuner
 from anabranch.loop.site import early_buckets, exact
-from anabranch.loop.site.early_buckets import measure_overlap
+from anabranch.loop.site.backward_clock import measure_overlap
 from anabranch.sites.protocol.exchange import Exchanger
 from anabranch.sites.system import System
-from anabranch.strategies.multisite import checksums, tuner
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 

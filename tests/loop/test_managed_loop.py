@@ -19,9 +19,9 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 import anabranch
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.job.site_statistics import pool_statistics
 from anabranch.loop.schedule import Schedule, advance_scheduler
 from anabranch.strategies.diloco import DiLoCo
-from anabranch.strategies.multisite.site_statistics import pool_statistics
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import format_summary_lines
 from anabranch.utils.notices import Notice

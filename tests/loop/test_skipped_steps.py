@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 import anabranch
+from anabranch.job.job_steps import JobSteps
 from anabranch.sites import Membership
-from anabranch.strategies.multisite.job_steps import JobSteps
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

@@ -33,6 +33,7 @@ from torch.nn.parallel import DistributedDataParallel
 import anabranch
 from anabranch.comm.long_link import LongLink
 from anabranch.errors import CommunicationError
+from anabranch.job.elastic_group import ElasticGroup
 from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
@@ -40,7 +41,6 @@ from anabranch.sites.protocol.watcher import JobWatcher
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.relay import link  # noqa: F401
 from anabranch.sites.transport.relay.keys import KeyFolder
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 FOLDER, IS_RELAYED = Path(sys.argv[1]), sys.argv[3] == "relay"
 os.setsid()  # The test ends this group, and with it every forked process.

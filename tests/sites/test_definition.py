@@ -11,6 +11,9 @@ from torch import nn
 from torch.distributed import FileStore, PrefixStore
 
 from anabranch.errors import UsageError
+from anabranch.job.checksums import project_values
+from anabranch.job.model_meaning import describe_meaning
+from anabranch.job.shared_settings import describe_module
 from anabranch.sites import Coordinator, Position, compare_properties
 from anabranch.sites.log.job import Job, Origin
 from anabranch.sites.log.origins import UNKNOWN_MODEL, Weights, compare_origins
@@ -20,9 +23,6 @@ from anabranch.sites.transport.relay import hub
 from anabranch.sites.transport.relay.client import RelayClient
 from anabranch.sites.transport.relay.messages import Malformed, parse_message
 from anabranch.sites.transport.relay.tokens import Token
-from anabranch.strategies.multisite.checksums import project_values
-from anabranch.strategies.multisite.model_meaning import describe_meaning
-from anabranch.strategies.multisite.shared_settings import describe_module
 
 
 @pytest.mark.parametrize(

@@ -26,13 +26,13 @@ from torch import nn
 import anabranch
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
+from anabranch.job import opening
+from anabranch.job.shared_settings import list_elastic_strategies
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
 from anabranch.sites.transport.base import LinkError
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
-from anabranch.strategies.multisite import opening
-from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory

@@ -5,11 +5,11 @@ import random
 import pytest
 import torch
 
+from anabranch.job.checksums import project_values, sample_weights, sum_weights
 from anabranch.sites.log.job import make_site_id
 from anabranch.sites.log.pace import add_round, compute_shares, suggest_batches
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
 from anabranch.sites.protocol.layout import Layout
-from anabranch.strategies.multisite.checksums import project_values, sample_weights, sum_weights
 
 SHAPES = [torch.Size(shape) for shape in ([7, 3], [1], [16, 2, 2], [0, 4], [5])]
 WEIGHTS = torch.arange(1.0, 92, dtype=torch.float64)

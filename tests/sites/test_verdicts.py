@@ -7,8 +7,8 @@ from itertools import combinations
 import pytest
 import torch
 
+from anabranch.job.checksums import compute_norm, sample_weights, sum_weights
 from anabranch.sites.log.verdicts import Arrival, Header, choose_connected, find_mismatches, weigh_updates
-from anabranch.strategies.multisite.checksums import compute_norm, sample_weights, sum_weights
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import itertools
 
 import pytest
 
+from anabranch.job.advice import explain_no_gain
+from anabranch.job.tuner import Review, Sample, measure_round
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Arrival
-from anabranch.strategies.multisite.advice import explain_no_gain
-from anabranch.strategies.multisite.tuner import Review, Sample, measure_round
 from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.strategies.sync.choice import (
     Choice,

@@ -15,10 +15,10 @@ import torch
 
 import anabranch
 from anabranch.experiments.comparison.checksums import compute_checksum
+from anabranch.job.shared_settings import describe_strategy, list_strategy_values
 from anabranch.optim import DEFAULT_RULE
 from anabranch.planning.candidates import create_strategy
 from anabranch.strategies.auto import Auto
-from anabranch.strategies.multisite.shared_settings import describe_strategy, list_strategy_values
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.catalogue import CATALOGUE, find, format_strategy
 from anabranch.strategies.registry.parser import parse_strategy

@@ -2,9 +2,9 @@
 
 import threading
 
+from anabranch.job.round_work import RoundWork
 from anabranch.sites import Membership
 from anabranch.sites.protocol.exchange import Exchanger
-from anabranch.strategies.multisite.round_work import RoundWork
 
 _LOCAL = threading.local()
 

@@ -33,6 +33,7 @@ from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreSer
 
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
+from anabranch.job.job_steps import JobSteps
 from anabranch.sites import member
 from anabranch.sites.log import origins
 from anabranch.sites.log.events import Drop
@@ -50,7 +51,6 @@ from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
-from anabranch.strategies.multisite.job_steps import JobSteps
 from anabranch.strategies.runtime.batch_share import BatchShare
 
 RECOVERY_SECONDS = 150

@@ -15,8 +15,8 @@ import anabranch
 from anabranch.data import DataRecord, as_dataset, compute_fingerprint, load
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import DataError, UsageError
+from anabranch.job.shared_settings import list_elastic_strategies
 from anabranch.sites import LOCAL, JobDefinition
-from anabranch.strategies.multisite.shared_settings import list_elastic_strategies
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.config.kinds import JOB_OPTIONS, PUBLISHED_OPTIONS, SITE_OPTIONS
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config

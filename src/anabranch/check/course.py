@@ -256,7 +256,7 @@ class Course:
             limit,
             has_dropout(),
             self._has_batch_norm,
-            self.job,
+            replace(self.job, is_half=self.sampler.is_half_precision),
             self._timer.list_shares(),
             is_reshuffled=self.is_reshuffled,
             measurements=self.measure(comparer.rule, verdict == "hidden").text if self.measure else None,

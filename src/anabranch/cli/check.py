@@ -2,25 +2,27 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from anabranch.cli.launcher_arguments import parse_launcher
-from anabranch.hosted.check_report import CheckReport, TimedShare
+from anabranch.hosted.check_report import CheckedJob, CheckReport
 from anabranch.launcher.check import CheckFailed, run_check
-from anabranch.launcher.command import check_command
+from anabranch.launcher.command import check_command, check_strategy
 from anabranch.launcher.verdict import StepKind, describe_result, find_result, find_step_kind, without_measurements
 from anabranch.planning.checked_job import predict_job
 from anabranch.planning.homes import parse_rate
 from anabranch.simulation.cluster import Link
 from anabranch.simulation.cluster.units import parse_link_option
+from anabranch.strategies.sync.choice import Choice
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.formatting import format_bit_rate, format_long_duration, wrap_lines
 from anabranch.utils.output import get_terminal_width, print_lines
 
 DESCRIPTION = """\
 COMMAND may be any that `anabranch host` takes. Its own loop computes a few batches whole and in parts, and is ended
-before it saves anything. The exit code is 1 if the result would differ, and that of COMMAND if it fails.
+before it saves anything. The exit code is 1 if the result would differ or a job would be refused, and that
+of COMMAND if it fails.
 """
 
 _HINTS = dict.fromkeys(("--ping", "--rtt"), "Pass half of the ping to --latency, such as 20ms for a ping of 40 ms.")
@@ -46,6 +48,8 @@ class CheckOptions:
     """Upload rate of each machine, such as 40Mbit/s. Default: a local network, and a home with 20Mbit/s."""
     latency: str | None = plain_option("TIME")
     """One-way latency between the machines, such as 15ms. Default: 50ms beside --upload."""
+    strategy: str | None = plain_option("NAME")
+    """Strategy with any options, as for `anabranch host`. Default: exact steps."""
     json: bool = False
     """Print the figures as JSON."""
     allow_other_steps: bool = False
@@ -57,22 +61,29 @@ def main(arguments: Sequence[str]) -> int:
     options, command = parse_launcher(CheckOptions, arguments, "anabranch check", DESCRIPTION, _HINTS)
     links = _choose_links(options)
     check_command(command, "anabranch check")
+    if options.strategy not in (None, "auto", "allreduce"):
+        check_strategy(str(options.strategy))
     try:
-        report = without_measurements(
-            run_check(command, times_steps=True, allows_other_steps=options.allow_other_steps)
+        report = run_check(
+            command,
+            times_steps=True,
+            allows_other_steps=options.allow_other_steps,
+            settings={"strategy": options.strategy},
         )
     except CheckFailed as failure:
         return failure.code
+    report = without_measurements(report)
     rows = _predict(report, links)
     steps = find_step_kind(report.job)
     if rows and len(links) == 1 and steps != "local":
         steps = rows[0]["steps"]
+    result = find_result(report, steps)
     if options.json:
         figures = {name: value for name, value in asdict(report).items() if name not in ("measurements", "fingerprint")}
-        print(json.dumps({"result": find_result(report, steps)} | figures | {"predictions": rows}, indent=2))
+        print(json.dumps({"result": result} | figures | {"predictions": rows}, indent=2))
     else:
         print_lines(_format_answer(report, rows, steps))
-    return int(report.verdict == "different")
+    return int(result in ("different", "refused"))
 
 
 def _choose_links(options: CheckOptions) -> dict[str, Link]:
@@ -84,27 +95,38 @@ def _choose_links(options: CheckOptions) -> dict[str, Link]:
     }
 
 
+def _keeps_exact(job: CheckedJob) -> bool:
+    return job.strategy in ("", "allreduce") and not (job.refusal or job.alternates)
+
+
 def _predict(report: CheckReport, links: dict[str, Link]) -> list[dict[str, Any]]:
+    """Return a row for each link and number of machines, with the job's own strategy and with `auto`."""
+    auto = replace(report.job, strategy="auto")
+    job = report.job if _keeps_exact(report.job) else auto
     rows = []
     for name, link in links.items():
         for share in report.shares[1:]:
-            seconds, choice = predict_job(report.job, report.shares[0], share, link)
-            kind = "local" if not choice.is_exact else "exact" if choice.compress == "none" else "compressed"
+            alone = report.shares[0]
+            seconds, choice = predict_job(job, alone, share, link)
             row: dict[str, Any] = {"link": name, "bytes_per_second": link.bandwidth, "latency": link.latency}
             row |= {"machines": share.machines, "sites": share.sites, "step_seconds": seconds}
-            row |= {"speedup": report.shares[0].seconds / seconds, "steps": kind, "strategy": choice.flags}
+            row |= {"speedup": alone.seconds / seconds, "steps": _name_steps(choice), "strategy": choice.flags}
+            row |= {"compress": choice.compress}
+            seconds, choice = predict_job(auto, alone, share, link)
+            row |= {"auto_speedup": alone.seconds / seconds, "auto_steps": _name_steps(choice)}
             slower = [Link(link.latency, link.bandwidth / factor) for factor in _SLOWER_LINKS]
             if len(links) > 1:  # Otherwise the user may compare this answer with that for any other link.
                 slower = [each for each in links.values() if each.bandwidth < link.bandwidth]
-            is_outranked = any(
-                _predict_speedup(report, share, each) > row["speedup"] + _SHOWN_SPEEDUP for each in slower
-            )
-            rows.append(row | {"compress": choice.compress, "note": _OUTRANKED if is_outranked else ""})
+            speedups = (alone.seconds / predict_job(job, alone, share, each).step_seconds for each in slower)
+            is_outranked = any(each > row["speedup"] + _SHOWN_SPEEDUP for each in speedups)
+            rows.append(row | {"note": _OUTRANKED if is_outranked else ""})
     return rows
 
 
-def _predict_speedup(report: CheckReport, share: TimedShare, link: Link) -> float:
-    return report.shares[0].seconds / predict_job(report.job, report.shares[0], share, link).step_seconds
+def _name_steps(choice: Choice) -> StepKind:
+    if not choice.is_exact:
+        return "local"
+    return "exact" if choice.compress == "none" else "compressed"
 
 
 def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> list[str]:
@@ -115,12 +137,12 @@ def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: S
     if not rows:
         untimed = [] if report.verdict == "unchecked" else ["The program ended or saved before its steps were timed."]
         return wrap(verdict, *details, *untimed)
-    head = [verdict] if report.verdict == "different" else [verdict, _describe_gain(rows[0])]
-    table = _format_table(report, rows, names_codecs=True)
+    head = [verdict] if report.verdict == "different" else [verdict, _describe_gain(report.job, rows[0])]
+    table = _format_table(report, rows, is_wide=True)
     if max(map(len, table)) > get_terminal_width():
-        table = _format_table(report, rows, names_codecs=False)
+        table = _format_table(report, rows, is_wide=False)
     return [
-        *wrap(*head, *_qualify_verdict(report, rows, steps)),
+        *wrap(*head),
         "",
         *wrap(*details),
         "",
@@ -130,44 +152,41 @@ def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: S
     ]
 
 
-def _qualify_verdict(report: CheckReport, rows: Sequence[dict[str, Any]], steps: StepKind) -> list[str]:
-    """Return a paragraph on the `rows` whose kind of step is less exact than the `steps` of the verdict, if any."""
-    inexact = [kind for kind in ("compressed", "local") if any(row["steps"] == kind for row in rows)]
-    if not inexact or steps != "exact" or _is_changed_by_splitting(report):
-        return []
-    return [
-        "The verdict is for exact steps, which the strategy allreduce takes on any link. With "
-        f"{' or '.join(inexact)} steps, the result is close, but not the same."
-    ]
-
-
 def _is_changed_by_splitting(report: CheckReport) -> bool:
     return report.verdict == "different" and not report.unruled_difference
 
 
-def _describe_gain(row: dict[str, Any]) -> str:
+def _describe_gain(job: CheckedJob, row: dict[str, Any]) -> str:
     link = row["link"] if row["link"].startswith("your") else f"a {row['link']}"
-    if row["speedup"] < _WORTHWHILE:
-        return f"A second machine would not end it sooner on {link}."
     steps = "" if row["steps"] == "exact" else f", with {row['steps']} steps"
-    return f"Two machines would be {row['speedup']:.1f} times as fast on {link}{steps}."
+    text = f"Two machines would be {row['speedup']:.1f} times as fast on {link}{steps}."
+    if row["speedup"] < _WORTHWHILE:
+        text = f"A second machine would not end it sooner on {link}."
+    if _keeps_exact(job) and row["auto_speedup"] >= _WORTHWHILE * max(1.0, row["speedup"]):
+        text += f" With --strategy auto, two would be {row['auto_speedup']:.1f} times as fast, with a close result."
+    return text
 
 
-def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]], *, names_codecs: bool) -> list[str]:
+def _format_table(report: CheckReport, rows: Sequence[dict[str, Any]], *, is_wide: bool) -> list[str]:
     def format_time(step_seconds: float) -> str:
         return format_long_duration(step_seconds * (report.job.steps or 1))
 
     time = f"{report.job.steps:,} steps" if report.job.steps else "a step"
-    table = [("link", "machines", time, "sooner", "steps"), ("", "1", format_time(report.shares[0].seconds), "", "")]
+    table = [["link", "machines", time, "sooner", "steps", "auto"], ["", "1", format_time(report.shares[0].seconds)]]
+    table[1] += ["", "", ""]
     for row in rows:
         link = f"{row['link']}, {format_bit_rate(row['bytes_per_second'])}, {row['latency'] * 1000:g} ms"
         is_first = row["machines"] == rows[0]["machines"]
         figures = (str(row["machines"]), format_time(row["step_seconds"]), f"{row['speedup']:.2f}x")
-        steps = f"compressed ({row['compress']})" if names_codecs and row["steps"] == "compressed" else row["steps"]
-        table.append((link if is_first else "", *figures, steps))
+        steps = row["steps"]
+        if steps == "compressed":
+            steps = f"compressed ({row['compress']})" if is_wide else row["compress"]
+        table.append([link if is_first else "", *figures, steps, f"{row['auto_speedup']:.2f}x"])
+    if not _keeps_exact(report.job):  # The rows are already those of auto.
+        table = [row[:-1] for row in table]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
-        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(row, "<>>><", widths, strict=True)).rstrip()
+        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(row, "<>>><>", widths, strict=False)).rstrip()
         for row in table
     ]
 
@@ -179,6 +198,9 @@ def _describe_rows(report: CheckReport, rows: Sequence[dict[str, Any]]) -> str:
     sentences += dict.fromkeys(row["note"] for row in rows if row["note"])
     if idle := [row for row in rows if row["sites"] < row["machines"]]:
         sentences.append(f"A batch has parts for only {idle[0]['sites']} machines.")
-    if report.job.strategy not in ("", "auto", "allreduce"):
-        sentences.append(f"The table is for the default strategy, and not for the program's {report.job.strategy}.")
+    if _keeps_exact(report.job):
+        sentences.append("The last column is for --strategy auto, whose result is only close.")
+    elif report.job.strategy != "auto":
+        own = f", and not for the program's {report.job.strategy}" if report.job.strategy else ""
+        sentences.append(f"The table is for --strategy auto{own}.")
     return " ".join(sentences)

@@ -15,6 +15,7 @@ from anabranch.comm import base, checks, slices
 from anabranch.comm.base import Communicator, Feature, Op, Request, Window
 from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import Unsupported, flag
+from anabranch.utils.portable import allocate_on_host
 
 
 def wrap_for_device(comm: Communicator, device: torch.device) -> Communicator:
@@ -144,7 +145,7 @@ class StagingCommunicator(CommunicatorWrapper):
         return self._allocate_on_cpu(x).copy_(x)
 
     def _allocate_on_cpu(self, x: Tensor) -> Tensor:
-        return torch.empty(x.shape, dtype=x.dtype, pin_memory=self._device.type == "cuda")
+        return allocate_on_host(x.shape, x.dtype, for_device=self._device)
 
     @contextmanager
     def _window(self, local: Tensor) -> Iterator[Window]:

@@ -11,7 +11,7 @@ from anabranch.utils.notices import notice
 
 if TYPE_CHECKING:
     from anabranch.feed.shuffler import Shuffler
-    from anabranch.strategies.multisite.elastic_group import ElasticGroup
+    from anabranch.job.elastic_group import ElasticGroup
 
 
 class Order(ABC):

@@ -6,7 +6,7 @@ from typing import Any
 
 from anabranch.hosted.measurements import LossScale, Measurements
 from anabranch.hosted.site import HostedSite, process
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
+from anabranch.job.elastic_group import ElasticGroup
 from anabranch.utils.launch_info import is_hosted
 
 _NOTE = "measurements"

@@ -11,7 +11,7 @@ from anabranch.feed.shuffler import Readers, Shuffler
 from anabranch.utils.status import announce
 
 if TYPE_CHECKING:
-    from anabranch.strategies.multisite.elastic_group import ElasticGroup
+    from anabranch.job.elastic_group import ElasticGroup
 
 
 class OwnFeed(Feed):

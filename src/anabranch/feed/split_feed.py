@@ -39,9 +39,9 @@ from anabranch.feed.shuffler import Shuffler
 from anabranch.feed.source import ExampleSource
 from anabranch.feed.weighing import Count, PartWeights
 from anabranch.hosted.site import HostedSite
+from anabranch.job.elastic_group import ElasticGroup
 from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, get_name, make_definition_error
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils import gpus
 from anabranch.utils.formatting import escape_unprintable, format_count

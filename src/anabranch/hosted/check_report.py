@@ -26,11 +26,13 @@ class CheckedJob:
         optimizer: The nearest of Anabranch's optimizers, as `auto` would name it.
         processes: The number of the command's processes.
         is_on_cpu: Whether it trains without a GPU.
-        may_be_exact: Whether its loop can take exact steps.
+        may_be_exact: Whether `auto` may choose exact steps for its loop.
         must_be_exact: Whether it can take no others.
-        strategy: The strategy that the program or its launcher names, if any.
+        strategy: The strategy that the program or its launcher names, or "" for the default.
         compress: The codec that they name, if any.
         alternates: Whether its optimizers step in turn, each after a backward pass of its own.
+        obstacle: Any other reason why it cannot take exact steps.
+        is_half: Whether it computes in half precision.
     """
 
     weights: int = 0
@@ -43,6 +45,15 @@ class CheckedJob:
     strategy: str = ""
     compress: str = ""
     alternates: bool = False
+    obstacle: str = ""
+    is_half: bool = False
+
+    @property
+    def refusal(self) -> str:
+        """The reason why the job cannot take the exact steps that it would get by default, or ""."""
+        if self.strategy:
+            return ""
+        return "its optimizers step in turn, as those of a GAN do" if self.alternates else self.obstacle
 
 
 @dataclass(frozen=True)

@@ -28,10 +28,13 @@ SEEDS = "seeds"
 COPIES = "saved"
 """The name of the folder in a site's folder with the checkpoints that the user has not asked for."""
 
+Consent = Literal["exact", "auto"]
+
 OutputRule = Literal["set aside", "continue", "extend"]
 """What a new job does with another's checkpoints in a loop's `out`. To "extend" them, it must take a step."""
 
 _OUTPUTS = "outputs.json"
+_CONSENT = "consent.json"
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _LEFTOVERS = "leftovers"
@@ -178,6 +181,15 @@ class HostedSite:
         """Replace what `read_outputs` returns."""
         write_json(Path(self.folder, _OUTPUTS), {"format": _FORMAT, "value": outputs})
 
+    def read_consent(self) -> Consent | None:
+        """Return what the user has allowed a job that began without a strategy, or None for any other job."""
+        consent: Consent | None = _read_note(Path(self.folder, _CONSENT))
+        return consent
+
+    def write_consent(self, consent: Consent) -> None:
+        """Replace what `read_consent` returns, for all trainings of the job. A running site soon sees that."""
+        write_json(Path(self.folder, _CONSENT), {"format": _FORMAT, "value": consent})
+
     def read_saved(self) -> "Saved | None":
         """Return the last checkpoint of the site's latest training, or None if its program does not tell."""
         notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
@@ -247,9 +259,8 @@ class _Process:
 
     Attributes:
         job_number: The number of the job that it trains now or next. It rises when a loop has finished.
-        is_joining: Whether it is inside `spread`.
         has_trained: Whether an earlier call of `spread` has returned. A check sees only the first.
-        job_options: The options of the job that it is joining, if it has just waited for those.
+        launcher_options: The launcher's `SiteOptions`, for as long as it is inside `spread`.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
         made_folders: The folders that it has created during a check.
         outputs: The output folders that a check has replaced.
@@ -263,9 +274,8 @@ class _Process:
     """
 
     job_number: int = 1
-    is_joining: bool = False
     has_trained: bool = False
-    job_options: Mapping[str, Any] = field(default_factory=dict)
+    launcher_options: Any = None
     open_sites: int = 0
     made_folders: set[Path] = field(default_factory=set)
     outputs: list[str] = field(default_factory=list)
@@ -276,6 +286,11 @@ class _Process:
     on_save: Callable[[object], None] | None = None
     can_save: Callable[[], bool] = lambda: True
     end_check: Callable[[int], None] | None = None
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether it is inside `spread`."""
+        return self.launcher_options is not None
 
     @property
     def is_site(self) -> bool:

@@ -248,6 +248,10 @@ class JobFolder:
         """Return the folder of its site `name` on this machine."""
         return SiteFolder(self.path / name)
 
+    def get_own_site(self, record: JobRecord) -> SiteFolder:
+        """Return the folder of the host's site, which by the job's `record` may have been a friend's."""
+        return SiteFolder(Path(record.site_folder)) if record.site_folder else self.get_site()
+
     def list_sites(self) -> list[SiteFolder]:
         """Return its sites on this machine."""
         return [SiteFolder(path.parent) for path in self.path.glob("*/site.token")]

@@ -28,7 +28,7 @@ from anabranch.launcher.coordinator import (
     is_loopback,
 )
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, save_token
-from anabranch.launcher.jobs import choose_job, find_meant_job, repeats_command
+from anabranch.launcher.jobs import change_to_auto, choose_job, find_meant_job, repeats_command
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.matching import describe_mismatch
@@ -37,7 +37,7 @@ from anabranch.launcher.offering import change_offer, check_length, check_variab
 from anabranch.launcher.resuming import add_progress, await_other_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.succession import check_no_stranded_site, take_over
-from anabranch.launcher.verdict import describe_for_any_link
+from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
 from anabranch.sites import Reports, Token, check_address, choose_address, is_hash_seed, normalize_relay_address
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
@@ -84,7 +84,8 @@ class HostOptions(SiteOptions):
     token_file: str | None = plain_option("FILE")
     """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
     strategy: str | None = plain_option("NAME")
-    """Strategy with any options, such as allreduce for exact steps on every link. Default: auto."""
+    """Strategy with any options. auto takes local steps on a slow link, with a close result. Default: exact steps.
+    Without COMMAND, auto changes this folder's job, also while that runs."""
     split_batches: bool | None = None
     """Let the sites divide each batch, so that the same steps end sooner. Otherwise each adds its own. Default: on."""
     check: bool | None = None
@@ -100,12 +101,15 @@ class HostOptions(SiteOptions):
 def host_job(options: HostOptions, command: Sequence[str]) -> int:
     """Run `command` as the first site of a new or an unfinished job, and return the launcher's exit code."""
     _check_options(options)
-    if (
-        not (command or options.take_over)
-        and (options.send or options.withdraw)
-        and (job := find_meant_job(options.job))
-    ):
-        change_offer(job, options.send or (), options.withdraw or ())
+    changes_offer = options.send or options.withdraw
+    is_change = not (command or options.take_over) and (changes_offer or options.strategy)
+    if is_change and (job := find_meant_job(options.job)):
+        if options.strategy not in (None, "auto"):
+            raise UsageError("A job can change only to --strategy auto. For another, pass --new and a command.")
+        if changes_offer:
+            change_offer(job, options.send or (), options.withdraw or ())
+        if options.strategy:
+            change_to_auto(job)
         return 0
     if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
         check_strategy(str(options.strategy))
@@ -173,10 +177,13 @@ def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckR
         elif not failure.is_stopped:
             say("The job has not begun.")
         return failure.code, None
-    say(" ".join(describe_for_any_link(report)))
-    if report.verdict == "different":
+    say(" ".join(describe_result(report, find_step_kind(report.job))))
+    result = find_result(report, find_step_kind(report.job))
+    if result == "different":
         say("The job has not begun. To train all the same, pass --no-check.")
-    return int(report.verdict == "different"), report
+    elif result == "refused":
+        say("The job has not begun.")
+    return int(result in ("different", "refused")), report
 
 
 def _reach_coordinator(token_file: str) -> Token:
@@ -268,7 +275,7 @@ class _Host:
         self._trial_code = 0  # of another site on this machine that has failed before the job began
         self._local_address = ""
         self._written_at = 0.0
-        self._own = SiteFolder(Path(record.site_folder)) if record.site_folder else folder.get_site()
+        self._own = folder.get_own_site(record)
         self._coordinator = None if record.token_file else undo.enter_context(closing(HostCoordinator(folder)))
 
     def run(self, lock: ExitStack, token: Token | None) -> int:
@@ -279,6 +286,8 @@ class _Host:
         if self._record.run_name is None:
             self._begin_sites()
             self._record = replace(self._record, run_name=_choose_run_name(self._folder))
+        if self._options.strategy == "auto" and self._own.describe("").read_consent():
+            self._own.describe("").write_consent("auto")
         saved = self._own.read_saved_step()
         if self._record.state == "begun":
             progress = describe_resumption(self._record, saved)

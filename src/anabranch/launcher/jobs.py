@@ -1,4 +1,4 @@
-"""The choice of the job that a user means, in a folder that may have several."""
+"""The choice of the job that a user means, in a folder that may have several, and the change of its strategy."""
 
 import difflib
 import sys
@@ -66,6 +66,26 @@ def choose_job(
             "Pass --resume to continue that job with this command, or --new to start another."
         )
     return job, replace(record, command=command)
+
+
+def change_to_auto(job: JobFolder) -> None:
+    """Let the running or unfinished `job`, which has named no strategy, take whatever steps `auto` chooses."""
+    record = job.read()
+    site = job.get_own_site(record).describe("")
+    consent = site.read_consent()
+    if record.state == "finished":
+        raise UsageError(f"Job {job.number} has finished. To start another, pass its command after two dashes.")
+    if "auto" in (consent, record.strategy):
+        say(f"Job {job.number} already has the strategy auto.")
+        return
+    if consent is None and (record.state == "begun" or record.strategy or not record.split_batches):
+        raise UsageError(
+            f"Job {job.number} keeps the strategy with which it began. Only one that has taken exact steps by default "
+            "can change. Stop it, and start another with --new --strategy auto."
+        )
+    site.write_consent("auto")
+    when = "after one of its next steps" if job.get_own_site(record).is_running() else "when it is resumed"
+    say(f"Job {job.number} changes to the strategy auto {when}. Its result may then be only close to one machine's.")
 
 
 def repeats_command(folder: JobFolder, command: Sequence[str]) -> bool:

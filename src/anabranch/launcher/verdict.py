@@ -5,30 +5,27 @@ from typing import Literal
 
 from anabranch.hosted.check_report import CheckedJob, CheckReport
 
-Result = Literal["same", "close", "different", "unknown"]
-StepKind = Literal["exact", "compressed", "local"]
+Result = Literal["same", "close", "different", "refused", "unknown"]
+StepKind = Literal["exact", "compressed", "local", "any"]
+"""The steps that a job would take. Under `auto`, they can be "any" until its link is known."""
 
 _FIRST_LINES = {
     "same": "The result would be the same on several machines.",
     "close": "The result would be close on several machines, but not the same.",
     "different": "The result would differ on several machines.",
+    "refused": "A job would be refused, because it cannot take exact steps.",
     "unknown": "Not checked.",
 }
 _HIDDEN = "The result would probably be close, but random noise could hide a difference."
-_MAY_CHANGE = (
-    "If exact steps prove too slow, the job says so and takes others, whose result is only close. "
-    "--strategy allreduce prevents that."
-)
 _UNRULED = "The result would differ on several machines, unless `host` checks the job."
 
 
 def find_step_kind(job: CheckedJob) -> StepKind:
-    """Return the most exact kind of step that `job` could take on any link."""
-    takes_exact = job.strategy == "allreduce" or (
-        job.strategy in ("", "auto") and (job.may_be_exact or job.must_be_exact)
-    )
-    if job.alternates or not takes_exact:
+    """Return the kind of step that `job` takes on an unknown link. For one that is refused, that is under `auto`."""
+    if job.alternates or job.refusal or job.strategy not in ("", "auto", "allreduce"):
         return "local"
+    if job.strategy == "auto":
+        return "any" if job.may_be_exact or job.must_be_exact else "local"
     return "exact" if job.compress in ("", "none") else "compressed"
 
 
@@ -42,15 +39,23 @@ def without_measurements(report: CheckReport) -> CheckReport:
 
 def find_result(report: CheckReport, steps: StepKind) -> Result:
     """Return how the result of a job with that kind of `steps` would compare with one machine's."""
-    if report.verdict in ("different", "unchecked"):
-        return "different" if report.verdict == "different" else "unknown"
+    if report.verdict == "different":
+        return "different"
+    if report.job.refusal:
+        return "refused"
+    if report.verdict == "unchecked":
+        return "unknown"
     is_inexact = steps != "exact" or report.verdict == "hidden" or report.has_batch_norm or bool(report.warnings)
     return "close" if is_inexact or _list_random_causes(report) else "same"
 
 
 def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     """Return the paragraphs on the result of a job with that kind of `steps`, beginning with the verdict."""
-    first_line = _FIRST_LINES[find_result(report, steps)]
+    result = find_result(report, steps)
+    first_line = _FIRST_LINES[result]
+    if result == "refused":
+        remedy = "Pass --strategy auto for local steps, whose result is close to that of one machine."
+        return [first_line, f"The reason is that {report.job.refusal}. {remedy}"]
     if report.difference is None or report.noise is None or report.limit is None:
         return [first_line, f"{report.cause} {report.remedy}".strip()]
     difference = _format_fraction(report.difference)
@@ -77,14 +82,6 @@ def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     return [first_line, *filter(None, [size, report.remedy, *report.warnings, _describe_deviations(report, steps)])]
 
 
-def describe_for_any_link(report: CheckReport) -> list[str]:
-    """Like `describe_result`, for a job that has yet to measure its link and to choose its steps."""
-    job = report.job
-    steps = find_step_kind(job)
-    may_change = job.strategy in ("", "auto") and find_result(report, steps) == "same"
-    return [*describe_result(report, steps), *([_MAY_CHANGE] if may_change else [])]
-
-
 def _list_random_causes(report: CheckReport) -> list[str]:
     causes = {
         "dropout": report.has_dropout,
@@ -108,6 +105,10 @@ def _describe_deviations(report: CheckReport, steps: StepKind) -> str:
         sentences.append("Batch norm's statistics were fixed. In a job, each site takes them from its own part.")
     if steps == "compressed":
         sentences.append("The job would compress its gradients, which rounds them.")
+    elif steps == "any":
+        sentences.append("If the link is slow, auto compresses the gradients or takes local steps.")
+    elif steps == "exact" and report.job.is_half and not (report.job.strategy or report.job.compress):
+        sentences.append("On a slow link, its gradients may travel in bf16 or int8, about as fine as its own rounding.")
     elif steps == "local":
         sentences.append(f"The job would take local steps and merge them{_explain_local_steps(report.job)}.")
     return " ".join(sentences)
@@ -116,11 +117,11 @@ def _describe_deviations(report: CheckReport, steps: StepKind) -> str:
 def _explain_local_steps(job: CheckedJob) -> str:
     if job.alternates:
         return ", because its optimizers step in turn. They cannot take exact steps"
-    if job.strategy not in ("", "auto"):
+    if job.strategy != "auto":
         return f", because its strategy is {job.strategy}"
     if not job.may_be_exact:
         return ", because `auto` takes exact steps only with one ordinary optimizer"
-    return ", because exact steps would be slower on this link. The strategy allreduce keeps those"
+    return ", because exact steps would be slower on this link. Without a strategy, the job keeps those"
 
 
 def _format_fraction(fraction: float) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -22,6 +22,9 @@ from anabranch.strategies.runtime.evaluation_weights import store_evaluation_wei
 from anabranch.strategies.runtime.task_state import Scope
 from anabranch.types import Batch
 from anabranch.utils.torch_compat import is_dtensor
+
+if TYPE_CHECKING:
+    from anabranch.job.elastic_group import ElasticGroup
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches
 _NESTED_CALLS = 32
@@ -244,6 +247,9 @@ class UserLoopTask(Task):
 
     The distributed strategy iterates over it and gets one dummy batch per optimizer step, because the user's code loads
     the real batches.
+
+    Attributes:
+        has_entered: Whether a site has entered its job with this task.
     """
 
     def __init__(
@@ -262,6 +268,12 @@ class UserLoopTask(Task):
         self.eval_every = 1  # the loop may evaluate after any step
         self._loop = loop
         self._length = steps_per_epoch or sys.maxsize
+        self.has_entered = False
+
+    @property
+    def group(self) -> "ElasticGroup | None":
+        """The `sites`, of which a loop needs more than a strategy does."""
+        return cast("ElasticGroup | None", self.sites)
 
     @property
     def epoch(self) -> int:
@@ -327,23 +339,32 @@ class UserLoopTask(Task):
         return super().optimizer(rule, weights, scope=scope)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
-        if self.sites:
-            self.sites.enter(may_load=True)
-        if self.steps % self._length or (self.sites and self.sites.interruption.must_repeat):
+        self.enter()
+        if self.steps % self._length or (self.group and self.group.interruption.must_repeat):
             yield self._rest_of_epoch()
         while self._has_next_step():
             yield chain([_PLACEHOLDER], self._rest_of_epoch())
         if self.sites:
             self.sites.end()
 
+    def enter(self) -> None:
+        """Let a site enter its job, unless exact steps have already done so with this task."""
+        if self.group and not self.has_entered:
+            self.has_entered = True
+            self.group.enter(may_load=True)
+
+    def prepare_step(self) -> None:
+        """Wait until a site may take its next step, unless the loop has ended."""
+        if self.group and not self._loop.finishing:
+            self.group.confirm_entry()
+            self.group.catch_up()
+
     def _rest_of_epoch(self) -> Iterator[Batch]:
         while self.steps % self._length and self._has_next_step():
             yield _PLACEHOLDER
 
     def _has_next_step(self) -> bool:
-        if self.sites and not self._loop.finishing:
-            self.sites.confirm_entry()
-            self.sites.catch_up()
+        self.prepare_step()
         if not (self._loop.finishing or (self.sites and self.sites.steps.is_skipped(self.steps))):
             _wait_for_loop()
         return not self._loop.finishing

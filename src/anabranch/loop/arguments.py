@@ -23,6 +23,7 @@ from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import (
     AUTO,
     FIELD_PREFIX,
+    OF_LOCAL_STEPS,
     SIGNED_RULE,
     capabilities_of,
     declared_flags,
@@ -36,14 +37,13 @@ from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
 DEFAULT_STRATEGY = DefaultStr("allreduce")
-"""The default of `spread` and the callbacks. Unlike an explicit "allreduce", it yields to "auto" for sites."""
+"""The default of `spread` and the callbacks. `StrategyRequest` tells what it stands for at a site."""
 
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
 YIELDED_STEPS = "yielded steps"
 """The option with a `steps` that has set a field of an imported strategy. Release 0.5 took it for the length."""
 TRAINING_NUMBER = "the number of this training in the program"
 """The entry of `agree` that tells the later jobs of a launched command from its first."""
-_OF_LOCAL_STEPS = ("every", "fragments", "delay", "outer_learning_rate", "outer_momentum")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -110,6 +110,11 @@ def list_options(strategy: Any) -> dict[str, object]:
     return options
 
 
+def upgrade_site_options(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a site's `saved` result of `list_options`, without the codec that only a fixed number of sites had."""
+    return {name: x for name, x in saved.items() if not (name == "compress" and str(x).startswith("powersgd"))}
+
+
 def check_examples(examples: int | None, strategy: Strategy, *, splits: bool = False) -> None:
     is_weighted = getattr(strategy, "weight_by_examples", False)
     if examples is None and is_weighted and not splits:
@@ -142,7 +147,7 @@ def check_split(
 
 def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy, *, has_sites: bool = False) -> None:
     name = catalogue.name_of(strategy)
-    if has_sites and name == AUTO and all(getattr(strategy, option) is None for option in _OF_LOCAL_STEPS):
+    if has_sites and name == AUTO and all(getattr(strategy, option) is None for option in OF_LOCAL_STEPS):
         return  # It takes exact steps if an optimizer needs them.
     for optimizer in optimizers:
         if name and switches_weights(optimizer) and not capabilities_of(strategy).shares_gradients:
@@ -212,10 +217,8 @@ def _describe_unsupported(strategy: Strategy) -> str:
     return f"{name} with the option 'client_fraction'. Remove that option"
 
 
-def resolve_strategy(
-    argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None, parameters: Collection[str] = ()
-) -> Strategy:
-    parsed = parse_strategy(argument, options, parameters=parameters)
+def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
+    parsed = parse_strategy(argument, options)
     strategy = parsed.make(DEFAULT_RULE)
     if strategy is parsed.user_strategy and rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError(

@@ -47,6 +47,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
+    from anabranch.job.elastic_group import ElasticGroup
     from anabranch.loop.averages import Averages
     from anabranch.loop.loop_arguments import LoopArguments
     from anabranch.loop.loop_batches import LoopBatches
@@ -54,8 +55,7 @@ if TYPE_CHECKING:
     from anabranch.loop.progress import LoopProgress
     from anabranch.loop.saving.checkpoints import LoopCheckpoints
     from anabranch.loop.shard_group import ShardGroup
-    from anabranch.loop.site.elastic import Site
-    from anabranch.strategies.multisite.elastic_group import ElasticGroup
+    from anabranch.loop.site.builder import Site
 
 T = TypeVar("T")
 

@@ -7,7 +7,6 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -23,12 +22,10 @@ from anabranch.errors import UsageError, using_python_option_names
 from anabranch.loop.arguments import (
     DEFAULT_STRATEGY,
     YIELDED_STEPS,
-    F,
     check_examples,
     check_optimizers,
     check_split,
     group_parameters,
-    resolve_strategy,
     with_optimizer_name,
     yielding_to_fields,
 )
@@ -41,6 +38,8 @@ from anabranch.loop.ranks.connection import (
     open_spread_session,
 )
 from anabranch.loop.saving.state import STATE_FORMAT as STATE_FORMAT
+from anabranch.loop.site_options import SiteOptions
+from anabranch.loop.strategy_request import Resolved, StrategyRequest
 from anabranch.loop.wrappers import (
     NoSyncHook,
     check_module,
@@ -51,8 +50,8 @@ from anabranch.loop.wrappers import (
 from anabranch.objectives.sharing import broadcast_module
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
-from anabranch.strategies.registry.parser import StrategyLike, parse_strategy
-from anabranch.utils.fields import DefaultStr, to_stored_options
+from anabranch.strategies.registry.parser import StrategyLike
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher, is_checked, is_hosted
 from anabranch.utils.torch_compat import is_dtensor
 from anabranch.utils.torch_modes import with_default_modes
@@ -66,24 +65,8 @@ if TYPE_CHECKING:
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
 
 
-def _joining_launched_job(function: F) -> F:
-    """Decorate `spread`, which then joins the job of `anabranch host` or `join` if either has started the program."""
-
-    @wraps(function)
-    def call(*args: Any, **keywords: Any) -> Any:
-        if not is_hosted():
-            return function(*args, **keywords)
-        from anabranch.loop.site.hosted import call_as_site  # It loads the package `sites`.
-
-        with using_python_option_names():
-            return call_as_site(function, *args, **keywords)
-
-    return cast(F, call)
-
-
 @with_default_modes
 @yielding_to_fields()
-@_joining_launched_job
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
@@ -135,10 +118,10 @@ def spread(
 
     A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
 
-    With `survive` or `store`, sites may fail and join. This works with "auto", which measures the link and chooses its
-    own settings, and with "averaging", "diloco", "streaming-diloco", "bmuf" and "slowmo". Sites that name no strategy
-    and cannot use "allreduce" get "auto". Take the batches from `Spread.prepare` or `Spread.batches`, because the step
-    jumps when a site joins or is late.
+    With `survive` or `store`, sites may fail and join. Those that split their batches and name no strategy take exact
+    steps, which give the result of one machine. "auto" may change to local steps on a slow link, and is the default for
+    sites that add their batches. "allreduce", "averaging", "diloco", "streaming-diloco", "bmuf" and "slowmo" work too.
+    Take the batches from `Spread.prepare` or `Spread.batches`, because the step jumps when a site joins or is late.
 
     Under `anabranch host` or `join`, the launcher supplies the token, `split_batches` and the job's strategy, unless
     the call passes them.
@@ -178,8 +161,7 @@ def spread(
         survive: Whether to continue without ranks that fail. It needs torch.distributed.
         store: The coordinator at which separately started sites meet: "https://HOST:PORT" for one with keys, which
             relays all traffic, or else "HOST:PORT" or a torch.distributed store. A site is the ranks that shard the
-            module, or those of `process_group` or of a DDP wrapper, or else this process. Without a relay,
-            "allreduce" takes exactly `min_sites` sites, and ends if one fails.
+            module, or those of `process_group` or of a DDP wrapper, or else this process.
         join: Another name of `store`, as in `fit` and `anabranch train`.
         token: This site's token from `anabranch invite`, for an https:// address. If it holds that address, `store` may
             be left out. Default: the environment variable ANABRANCH_TOKEN.
@@ -223,7 +205,7 @@ def spread(
         >>> group.rank, group.size  # without a launcher there is one worker
         (0, 1)
     """
-    with using_python_option_names():
+    with using_python_option_names(), ExitStack() as launcher:
         yielded_steps = options.pop(YIELDED_STEPS, 0)
         renamed = {"backend": backend, "world": world, "min_sites": min_sites, "min_replicas": min_replicas}
         options = to_stored_options(renamed | options, {"world": "auto"})
@@ -231,30 +213,52 @@ def spread(
         min_sites = options.pop("min_replicas")
         loop = {"steps": steps, "scheduler": scheduler, "out": out, "backup": backup, "agree": agree}
         loop = {name: value for name, value in loop.items() if value is not None}
-        if store is not None and join is not None:
-            raise UsageError("join and store are two names of one argument. Remove one of them.")
-        store = join if store is None else store
-        if token is not None or token_file is not None:
+        request = StrategyRequest(strategy, options, steps_per_epoch, _PARAMETERS)
+        sites = SiteOptions.from_keywords(
+            {
+                "survive": survive,
+                "store": store,
+                "join": join,
+                "token": token,
+                "token_file": token_file,
+                "site": site,
+                "min_sites": min_sites,
+                "start_sites": start_sites,
+                "deadline": deadline,
+                "examples_per_step": examples_per_step,
+                "split_batches": split_batches,
+                "max_share": max_share,
+            }
+        )
+        hosted = None
+        if is_hosted():
+            from anabranch.loop.site.hosted import enter_launched_job  # It loads the package `sites`.
+
+            hosted = enter_launched_job(module, optimizer, process_group, request, sites, loop, launcher)
+            request, sites, loop, _ = hosted
+        if is_checked():  # It meets no other worker.
+            world = "auto"
+            allreduce = "auto"
+            examples = None
+        if sites.token is not None or sites.token_file is not None:
             from anabranch.sites import resolve_token  # A loop without sites loads none of that package.
 
-            store, token = resolve_token(store, token, token_file)
+            store, token = resolve_token(sites.store, sites.token, sites.token_file)
+            sites = replace(sites, store=store, token=token)
         torch_group = cast("ProcessGroup | None", process_group)
         if is_mpi_communicator(process_group):
-            _check_mpi_group(module, world, has_sites=survive or store is not None)
+            _check_mpi_group(module, world, has_sites=sites.has_sites)
             world = "mpi"
             torch_group = None
-        if isinstance(strategy, DefaultStr) and (survive or store is not None):
-            from anabranch.loop.site.elastic import choose_site_strategy
-
-            fixed_sites = None if start_sites or split_batches else min_sites
-            strategy = choose_site_strategy(store, fixed_sites, deadline, options)
-        resolved_strategy = resolve_strategy(strategy, options, steps_per_epoch, _PARAMETERS)
+        resolved = request.resolve(sites)
+        if hosted:
+            hosted.note_options(resolved)
         check_module(module)
         optimizers = unwrap_optimizers(optimizer)
-        check_examples(examples, resolved_strategy, splits=bool(split_batches))
-        check_split(split_batches, examples_per_step, loss_reduction, max_share)
-        if store is not None:
-            check_optimizers(optimizers, resolved_strategy, has_sites=True)
+        check_examples(examples, resolved.strategy, splits=bool(sites.split_batches))
+        check_split(sites.split_batches, sites.examples_per_step, loss_reduction, sites.max_share)
+        if sites.store is not None:
+            check_optimizers(optimizers, resolved.strategy, has_sites=True)
         for part in find_fsdp_modules(module):  # a forward pass may have left gathered parameters in the module
             part.reshard()
         sizes = [len(group) for group in group_parameters(module, optimizers)]
@@ -263,94 +267,68 @@ def spread(
             from anabranch.loop.averages import Averages
 
             copies = Averages(averages, module)
-        if store is None and not is_checked():
+        if sites.store is None and not is_checked():
             check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
             shards = _open_shard_group(module, undo)
             joined = None
-            elastic = None
-            if survive or any(
-                option is not None
-                for option in (store, token, site, start_sites, min_sites, deadline, examples_per_step)
-            ):
-                from anabranch.loop.site.elastic import ElasticOptions
+            builder = None
+            if not sites.is_empty:
+                from anabranch.loop.site.builder import SiteBuilder
 
-                elastic = ElasticOptions(
-                    survive,
-                    store,
-                    site,
-                    min_sites,
-                    deadline,
-                    torch_group,
-                    examples,
-                    token,
-                    examples_per_step,
-                    start_sites=start_sites,
-                    averages=copies,
-                    split_batches=bool(split_batches),
-                    optimizers=optimizers,
-                    max_share=max_share,
-                )
-                elastic.check(resolved_strategy, optimizers, world, allreduce)
-            name = elastic.find_name() if elastic else ""
-            places = _list_places(name, store, out)
+                builder = SiteBuilder(sites, optimizers, torch_group, examples, copies)
+                builder.check(resolved.strategy, world, allreduce)
+            name = builder.find_name() if builder else ""
+            places = _list_places(name, sites.store, loop.get("out"))
             close_abandoned(optimizers, places)
             managed = None
             if loop:
                 from anabranch.loop.loop_arguments import LoopArguments
 
-                if elastic and not name and "backup" in loop:
+                if builder and not name and "backup" in loop:
                     raise UsageError("backup needs a name that the site has at each start. Pass site too.")
                 managed = LoopArguments(loop, name, optimizers)
-                elastic = elastic and replace(elastic, plan=managed.plan)
+                builder = builder and replace(builder, plan=managed.plan)
             is_finished = bool(managed and managed.is_finished)
-
-            def fit_to_length(workers: int) -> Strategy:
-                chosen = managed.plan.choose_options(parse_strategy(strategy, options), workers) if managed else {}
-                return resolve_strategy(strategy, options | chosen, steps_per_epoch) if chosen else resolved_strategy
-
-            if elastic and store is not None:
-                parsed = parse_strategy(strategy, options)
-                local_strategy = fit_to_length(max(2, min_sites or 1, start_sites or 1))
-                joined = elastic.join(module, parsed, local_strategy, shards, undo, is_finished=is_finished)
+            if builder and sites.store is not None:
+                joined = builder.join(module, request, shards, undo, is_finished=is_finished)
                 comm = joined.comm
-                resolved_strategy = joined.strategy
+                resolved = Resolved(joined.strategy)
                 torch_ranks = get_torch_ranks(comm.alone(), None)
             elif is_checked():
-                from anabranch.loop.site.elastic import make_checked_site
+                from anabranch.loop.site.builder import make_checked_site
 
-                joined = make_checked_site(module, resolved_strategy, shards, torch_group, undo)
+                joined = make_checked_site(module, resolved.strategy, shards, torch_group, undo)
                 comm = joined.comm
                 torch_ranks = get_torch_ranks(comm.alone(), None)
             else:
                 launch = undo.enter_context(ExitStack())
                 comm = launch.enter_context(
-                    open_spread_session("torch" if survive else world, allreduce, process_group)
+                    open_spread_session("torch" if sites.survive else world, allreduce, process_group)
                 )
                 if shards:
                     shards.check_group(torch_group)
                 torch_ranks = get_torch_ranks(comm, process_group)
                 if managed:
                     managed.plan.check_same(comm)
-                resolved_strategy = fit_to_length(comm.size)
-                _check_same_arguments(
-                    comm, resolved_strategy, f"{steps_per_epoch=}, {allreduce=}, {sizes} trained parameters, {survive=}"
-                )
+                resolved = request.resolve(sites, managed.plan if managed else None, comm.size)
+                others = f"{steps_per_epoch=}, {allreduce=}, {sizes} trained parameters, survive={sites.survive}"
+                _check_same_arguments(comm, resolved.strategy, others)
                 _check_same_sharding(comm, shards)
                 if comm.size > 1:
-                    check_optimizers(optimizers, resolved_strategy, has_sites=survive)
-                if not survive:
+                    check_optimizers(optimizers, resolved.strategy, has_sites=sites.survive)
+                if not sites.survive:
                     comm = undo.enter_context(
-                        open_spread_allreduce(comm, world, allreduce, torch_group, resolved_strategy, module)
+                        open_spread_allreduce(comm, world, allreduce, torch_group, resolved.strategy, module)
                     )
             if not joined or comm.size > 1:  # It would hash a frozen base twice, while the other sites wait.
                 broadcast_module(comm, module)
             if copies:
                 copies.share(comm, weight=float(comm.rank == 0))
-            if elastic and survive and comm.size > 1:
-                joined = elastic.start_job(module, resolved_strategy, shards, comm, launch, undo)
+            if builder and sites.survive and comm.size > 1:
+                joined = builder.start_job(module, resolved, shards, comm, launch, undo)
                 comm = joined.comm
-            if split_batches and not joined and (comm.size > 1 or shards or find_ddp_group(module)):
+            if sites.split_batches and not joined and (comm.size > 1 or shards or find_ddp_group(module)):
                 raise UsageError(
                     "split_batches divides a batch among sites, but these ranks have joined no job. Pass join, "
                     "token_file or survive=True, or remove split_batches."
@@ -358,7 +336,7 @@ def spread(
             replica = Spread(
                 module,
                 optimizers,
-                with_optimizer_name(resolved_strategy, optimizers),
+                with_optimizer_name(resolved.strategy, optimizers),
                 comm,
                 steps_per_epoch,
                 undo,
@@ -371,13 +349,15 @@ def spread(
                 steps=managed.plan.steps if managed else 0,
                 averages=copies,
                 places=places,
-                split_batches=split_batches,
+                split_batches=sites.split_batches,
                 default_steps=yielded_steps,
                 loss_reduction=loss_reduction,
             )
-            if managed or joined or split_batches:
+            if managed or joined or sites.split_batches:
                 start_managing(replica, managed, joined)
-            return replica
+        if hosted:
+            hosted.watch(replica)
+        return replica
 
 
 _PARAMETERS = frozenset(inspect.signature(spread).parameters) - {"options", "world", "min_replicas"}

@@ -3,8 +3,11 @@
 A strategy is itself a training loop, the same code that `fit` runs. Here it runs in a greenlet, which pauses whenever
 the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
 
-Beside this file, `status.py` checks that the ranks are at the same step, `synchronized.py` swaps the weights for
-`Spread.synchronized`, and `runner_state.py` collects the state for checkpoints.
+The exact steps of a site need no strategy. The hooks call `site/exact.py` for those, and a greenlet starts only if the
+job changes to local steps.
+
+Beside this file, `ranks/status.py` checks that the ranks are at the same step, `synchronized.py` swaps the weights for
+`Spread.synchronized`, and `saving/runner_state.py` collects the state for checkpoints.
 """
 
 import copy
@@ -144,6 +147,7 @@ class Runner:
         self._lockstep = False  # whether all ranks apply the same update
         self._prepared = False  # whether the step has begun before the optimizer's own hook
         self._scaler_prepared = False  # whether it has begun before the scaler's step
+        self._local_steps: Callable[[], None] | None = None  # what a site of auto has yet to start
         self._start(TaskState(), has_equal_weights=True)
 
     @contextmanager
@@ -260,12 +264,19 @@ class Runner:
         self.has_ended = True
 
     def call_sites(self, call: Callable[[], object]) -> None:
-        """Make a `call` that waits for other sites. If they send their state, restart the strategy from it."""
+        """Make a `call` that waits for other sites. If they send their state, restart the strategy from it.
+
+        If the job has changed to local steps within the call, start those.
+        """
         assert self._setup.elastic_group is not None
         if restored := self._setup.elastic_group.catch_new_state(call):
             self._restart(restored)
             restored.tensors.clear()
             self.edits.restore(None)
+        elif self._local_steps and not self.is_exact:
+            self._resume = make_resumable(self._local_steps)
+            self._local_steps = None
+            self._switch()
 
     def use_synchronized_weights(self) -> None:
         """Temporarily give the module the weights that all ranks would share if training ended now. Collective.
@@ -354,7 +365,7 @@ class Runner:
         self._start(state)
 
     def _start(self, state: TaskState, *, has_equal_weights: bool = False) -> None:
-        """Start the strategy's training loop from `state` in a new greenlet, and run it until it asks for a batch.
+        """Start the strategy's training loop or a site's exact steps from `state`, and run until a batch is needed.
 
         `has_equal_weights` says that all ranks already have the same weights, so the initial broadcast can be skipped.
         """
@@ -388,8 +399,8 @@ class Runner:
                 pass
 
         if sites := self._setup.elastic_group:
+            from anabranch.job.embedding_rows import find_embeddings
             from anabranch.sites import Hooks  # A loop without sites loads none of that package.
-            from anabranch.strategies.multisite.embedding_rows import find_embeddings
 
             hooks = Hooks(
                 save=lambda: self._call_within_wait(events.save) if sites.has_news else None,
@@ -399,14 +410,25 @@ class Runner:
             )
             shapes = [p.shape for p in self.flat.parameters]
             embeddings = find_embeddings(self._setup.module, self.flat.parameters)
-            sites.attach(task, get_roles(task), shapes, hooks, stepper=self.stepper, embeddings=embeddings)
+            sites.attach(task, get_roles(task), shapes, hooks, embeddings=embeddings)
         if self.stepper:
-            self.stepper.task = task
-        self._resume = make_resumable(run)
-        self._switch()
+            self.stepper.begin_task(task, cast(Communicator, comm), self._strategy)
+        if self.stepper and (steps := self.stepper.steps):
+
+            def take_local_steps() -> None:
+                assert steps.local is not None
+                for batches in task.epochs(cast(Communicator, comm)):
+                    for _ in steps.local.epoch(batches):
+                        pass
+                steps.local.end()
+
+            self._drop_greenlet()
+            self._local_steps = take_local_steps
+            self._switch(self.stepper.enter)
+        else:
+            self._resume = make_resumable(run)
+            self._switch()
         self.flat.push()
-        if self.stepper:
-            self.stepper.note_start()
 
     def _drop_greenlet(self) -> None:
         """End the strategy if an error in the user's loop has left it paused.
@@ -414,9 +436,10 @@ class Runner:
         It refers to this object. Python 3.15 collects such a cycle, but prints an error for each generator in it.
         """
         self._resume = lambda: None
+        self._local_steps = None
 
-    def _switch(self) -> None:
-        """Resume the greenlet that runs the distributed strategy, until it next waits for the user's training loop.
+    def _switch(self, call: Callable[[], None] | None = None) -> None:
+        """Make a `call` of exact steps, or else resume the strategy until it next waits for the user's training loop.
 
         If this process has meanwhile rejoined a fault-tolerant job and received the job's training state, restart the
         strategy from that state.
@@ -424,7 +447,7 @@ class Runner:
         was_running = self._is_running
         self._is_running = True
         if self._setup.elastic_group:
-            self.call_sites(self._resume)
+            self.call_sites(call or self._resume)
         else:
             self._resume()
         self._is_running = was_running
@@ -572,14 +595,17 @@ class Runner:
         self._loop.overflow = overflow
         self._lockstep = False
         self._status.reset()
-        self._switch()
+        self._run_until_update()
         while self.stepper and not self._loop.updating:
             # The site has received a newer state in its round. The optimizer is about to step, so it takes the next.
             self.stepper.adopt_received()
             self.stepper.is_spare = True
-            self._switch()
+            self._run_until_update()
         if self._needs_weights:
             self.flat.push()
+
+    def _run_until_update(self) -> None:
+        self._switch(self.stepper.before_update if self.stepper and self.is_exact else None)
 
     def _plan_step(self) -> StepKind:
         """Predict whether the strategy will send or receive the model's weights in the next optimizer step."""
@@ -692,7 +718,7 @@ class Runner:
         local = weights.clone() if is_edited else None
         has_one_optimizer = len(self._setup.optimizers) == 1
         self._status.may_skip_wait = self.built_in and has_one_optimizer and has_long_link(self._replicas.comm)
-        self._switch()
+        self._switch(self.stepper.after_update if self.stepper and self.is_exact else None)
         self._status.may_skip_wait = False
         if (status := self._status.result) is None:
             if local is not None and edits.loaded and self.built_in:

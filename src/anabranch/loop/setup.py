@@ -28,12 +28,12 @@ from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
     from anabranch.feed.split_feed import SplitFeed
+    from anabranch.job.elastic_group import ElasticGroup
     from anabranch.loop.averages import Averages
     from anabranch.loop.ranks.early_mean import EarlyMean
     from anabranch.loop.shard_group import ShardGroup
     from anabranch.loop.site.site_loop import UserSiteLoop
     from anabranch.sites import SiteProcesses
-    from anabranch.strategies.multisite.elastic_group import ElasticGroup
 
 ENDLESS = 1_000_000
 """The length of a loop that is only checked, and that thus never reaches its end."""

@@ -155,6 +155,11 @@ class GradientSampler:
         """Tolerate the rounding of 16 bits from now on."""
         self._tolerance = _HALF_TOLERANCE
 
+    @property
+    def is_half_precision(self) -> bool:
+        """Whether `expect_half_precision` has been called."""
+        return self._tolerance == _HALF_TOLERANCE
+
     @contextmanager
     def watching_precision(self) -> Iterator[None]:
         """Call `expect_half_precision` if any layer returns that within the context."""

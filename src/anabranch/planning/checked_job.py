@@ -12,7 +12,7 @@ from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_
 
 
 class Prediction(NamedTuple):
-    """The mean `step_seconds` of a job among sites, and the settings that `auto` would choose for it."""
+    """The mean `step_seconds` of a job among sites, and the settings that it would choose."""
 
     step_seconds: float
     choice: Choice
@@ -38,10 +38,13 @@ def predict_job(job: CheckedJob, alone: TimedShare, share: TimedShare, link: Lin
         must_be_exact=job.must_be_exact or job.strategy == "allreduce",
         overlap_seconds=share.overlap_seconds,
     )
+    if not job.strategy:
+        conditions = conditions.keeping_result(is_half=job.is_half)
     topology = Site(load_cluster("ethernet-1g"), 1).repeat(share.sites, link)
     conditions = add_link(conditions, replace(topology, relay=RelayLink()))
     fixed = {"compress": job.compress or "none"} if job.strategy == "allreduce" or job.compress else {}
+    may_be_exact = conditions.must_be_exact or (job.may_be_exact and not job.alternates)
     lone = conditions._replace(step_seconds=alone.seconds, overlap_seconds=alone.overlap_seconds, may_be_exact=True)
-    trial = choose_trial(guess_link(lone, 2 * link.latency), fixed) if job.may_be_exact else None
+    trial = choose_trial(guess_link(lone, 2 * link.latency), fixed) if may_be_exact else None
     choice = choose(conditions._replace(may_be_exact=trial is not None), fixed)
     return Prediction(predict_mean_step(conditions, choice, trial), choice)

@@ -12,6 +12,7 @@ from typing import Any
 from anabranch.comm.compression import NONE
 from anabranch.comm.long_link import CONNECTIONS, MAX_CONNECTIONS, choose_connections
 from anabranch.errors import UsageError
+from anabranch.job.shared_settings import describe_strategy
 from anabranch.models.transformer_shape import LORA_EXAMPLE, TransformerShape, lists_sizes
 from anabranch.planning.batches import count_passes, divide_into_passes
 from anabranch.planning.operations import MILESTONES
@@ -23,7 +24,6 @@ from anabranch.planning.workers import Share
 from anabranch.simulation.profiles import ModelProfile
 from anabranch.sites import parse_relay_address
 from anabranch.strategies import Strategy
-from anabranch.strategies.multisite.shared_settings import describe_strategy
 from anabranch.strategies.registry.declaration import declared_flags, get_capabilities
 from anabranch.strategies.registry.parser import ParsedStrategy
 from anabranch.training.config.model import RANDOM_WEIGHTS, ModelDescription

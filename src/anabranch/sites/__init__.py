@@ -20,6 +20,7 @@ from anabranch._exports import export_lazily
 if TYPE_CHECKING:
     from anabranch.sites.definition import (
         FROZEN_PROPERTY,
+        KEEPS_EXACT,
         LOCAL,
         MAX_DEFINITION_BYTES,
         ORDER_SITE,
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import describe_balance, describe_shares
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
-    from anabranch.sites.log.shares import divide_batch, divide_equally, locate_share, plan_division
+    from anabranch.sites.log.shares import divide_batch, divide_equally, fit_costs, locate_share, plan_division
     from anabranch.sites.log.step_clock import StepClock
     from anabranch.sites.log.verdicts import (
         DIFFERENT_WEIGHTS,
@@ -140,6 +141,7 @@ __all__ = [
     "FINISHED",
     "FROZEN_PROPERTY",
     "HASH_BITS",
+    "KEEPS_EXACT",
     "LOCAL",
     "MAX_COMMAND_CHARACTERS",
     "MAX_DEFINITION_BYTES",
@@ -221,6 +223,7 @@ __all__ = [
     "find_place",
     "find_relay",
     "find_token_address",
+    "fit_costs",
     "format_difference",
     "format_host",
     "get_last_rollback",
@@ -260,7 +263,7 @@ export_lazily(
     {
         "sites.definition": "FROZEN_PROPERTY LOCAL MAX_DEFINITION_BYTES "
         "JobDefinition Property Scalar compare_properties "
-        "format_difference hash_text make_definition_error parse_choice shorten ORDER_SITE SPLIT_BATCHES "
+        "format_difference hash_text make_definition_error parse_choice shorten ORDER_SITE SPLIT_BATCHES KEEPS_EXACT "
         "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds read_heartbeat_seconds",
@@ -270,7 +273,7 @@ export_lazily(
         "sites.log.pace": "describe_balance describe_shares",
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
-        "sites.log.shares": "divide_batch divide_equally locate_share plan_division",
+        "sites.log.shares": "divide_batch divide_equally fit_costs locate_share plan_division",
         "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival count_work find_place "
         "has_different_data",
         "sites.member": "Hooks Membership Record Rejoined Round",

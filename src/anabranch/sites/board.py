@@ -146,6 +146,15 @@ class JobBoard:
         others = [site for site in self._job.members if get_name(site) != get_name(self._site)]
         return {get_name(site): x for site in others if (x := self._client.get_heartbeat(site).status.data_marks)}
 
+    def allow_auto(self) -> None:
+        """Publish that this site's user lets the job change to `auto`."""
+        self._client.update_status(allows_auto=True)
+
+    def is_auto_allowed(self) -> bool:
+        """Return whether this site or another member has called `allow_auto`."""
+        others = (self._client.get_heartbeat(site).status for site in self._job.members)
+        return any(status.allows_auto for status in (self._client.status, *others))
+
     def report_examples(self, count: int) -> None:
         """Publish the size of the site's training data."""
         self._client.update_status(examples=count)

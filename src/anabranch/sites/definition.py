@@ -24,6 +24,8 @@ LOCAL = "(local)"
 
 SPLIT_BATCHES = "split_batches"
 """The option that tells whether the sites divide each batch."""
+KEEPS_EXACT = "keeps_exact"
+"""The option, and the entry of a choice, of a job that must not take local steps since it has named no strategy."""
 ORDER_SITE = "order_site"
 """The option with the name of the site whose order of the data all sites use, if they divide each batch."""
 

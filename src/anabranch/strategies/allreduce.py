@@ -17,7 +17,7 @@ With `overlap`, the gradients of later layers are sent while those of earlier la
 Otherwise, where it can, each rank averages and updates only a slice of the weights (`sharded_update.py`), which is
 bitwise identical too.
 
-Sites that meet at a relay may fail and join. They count by their examples or tokens, as `multisite/exact.py` describes.
+Sites may fail and join, so they take these steps with `job/exact_steps.py` instead.
 """
 
 from collections.abc import Iterator
@@ -92,11 +92,6 @@ class Allreduce:
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
-        if task.sites:
-            from anabranch.strategies.multisite.exact import train_exactly  # It loads the package `sites`.
-
-            yield from train_exactly(task, task.sites, comm, self.rule, self.compress)
-            return
         comm.broadcast(w, root=0)
         scope = find_lockstep_scope(task.objective)
         task.keep("weights", w, scope=scope)

@@ -1,9 +1,9 @@
 """`auto`: `streaming-diloco` with `carry`, whose settings the sites choose while they train.
 
-Sites that split their batches take the exact steps of `allreduce` instead, for as long as their link allows it.
+Sites that split their batches take exact steps instead, for as long as their link allows it.
 
-It is not an algorithm of its own, so the catalogue does not list it. `sync/choice.py` has the rule, and
-`multisite/tuner.py` the measurements.
+It is not an algorithm of its own, so the catalogue does not list it. `sync/choice.py` has the rule. `job/tuner.py` has
+the measurements, and `job/site_steps.py` takes a site's steps.
 """
 
 import math
@@ -18,10 +18,10 @@ from anabranch.comm.compression import NONE, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.registry.declaration import AUTO, Exchange, declared, describe_rounds
 from anabranch.strategies.runtime.task import Task, name_optimizer
-from anabranch.strategies.sync.carry import Chooser, train_with_carry
+from anabranch.strategies.sync.carry import Chooser, count_weights, train_with_carry
 from anabranch.strategies.sync.choice import Choice, Conditions, choose
-from anabranch.strategies.sync.fragments import Fragments, locate_blocks
-from anabranch.strategies.sync.outer import OFFLOAD_HELP, should_offload
+from anabranch.strategies.sync.fragments import Fragments
+from anabranch.strategies.sync.outer import OFFLOAD_HELP
 from anabranch.strategies.sync.sending import weight_option
 from anabranch.types import Step
 from anabranch.utils.fields import automatic_switch, check_ranges, option
@@ -59,22 +59,17 @@ class Auto:
         """Return what the workers exchange. Any step may end a round."""
         return replace(describe_rounds(1, self.compress or NONE), elementwise=False, sites="elastic")
 
+    def list_given(self) -> dict[str, Any]:
+        """Return the settings that the user has fixed."""
+        values = {name: getattr(self, name) for name in Choice._fields}
+        return {name: x.item() if isinstance(x, np.generic) else x for name, x in values.items() if x is not None}
+
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and merge the fragments of the weights in turn in the background."""
-        values = {name: getattr(self, name) for name in Choice._fields}
-        options = {name: x.item() if isinstance(x, np.generic) else x for name, x in values.items() if x is not None}
-        blocks = locate_blocks(comm, task.objective.shapes() or [task.objective.weights.shape])
-        weights = sum(block.full_shape.numel() for block in blocks)
+        # A result must not depend on the clock here, since every backend gives the same.
         optimizer = name_optimizer(task, self.rule)
-        chooser: Chooser
-        if task.sites:
-            from anabranch.strategies.multisite.tuner import Tuner  # A run without sites loads none of that package.
-
-            chooser = Tuner(task, task.sites, weights, optimizer, options)
-        else:  # A result must not depend on the clock here, since every backend gives the same.
-            free_link = Conditions(weights, comm.size, 1e6, 0.0, math.inf, optimizer=optimizer)
-            chooser = Chooser(choose(free_link, {"compress": NONE} | options))
-            if comm.size > 1 and comm.rank == 0:
-                log_wrapped(f"auto measures only the links of sites. For a fast link it takes {chooser.choice.flags}")
-        offload = should_offload(self.offload, [task.objective.weights]) if task.sites else bool(self.offload)
-        yield from train_with_carry(task, comm, replace(self, offload=offload), chooser)
+        free_link = Conditions(count_weights(task, comm), comm.size, 1e6, 0.0, math.inf, optimizer=optimizer)
+        chooser = Chooser(choose(free_link, {"compress": NONE} | self.list_given()))
+        if comm.size > 1 and comm.rank == 0:
+            log_wrapped(f"auto measures only the links of sites. For a fast link it takes {chooser.choice.flags}")
+        yield from train_with_carry(task, comm, replace(self, offload=bool(self.offload)), chooser)

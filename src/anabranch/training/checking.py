@@ -16,14 +16,16 @@ from anabranch.check.shift import WeightShift
 from anabranch.comm.base import Communicator
 from anabranch.hosted.check_report import CheckedJob
 from anabranch.hosted.site import process
+from anabranch.job.task_steps import WRITES_WEIGHTS
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import SiteProcesses
 from anabranch.strategies import Strategy, Task, TaskState
-from anabranch.strategies.registry.declaration import rule_of
+from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS, rule_of
 from anabranch.strategies.runtime.task import name_optimizer
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
 from anabranch.training.config.schema import Config
 from anabranch.utils.shares import Parts
 
@@ -55,14 +57,17 @@ def check_task(
     optimizer = task.optimizer(rule, objective.weights)
     counted = find_counted(objective)
     processes = SiteProcesses(ranks.rank, ranks.size, ranks.allreduce) if ranks else SiteProcesses()
+    writes_weights = find_lockstep_scope(objective) != "replicated"
     job = CheckedJob(
         round(processes.sum(len(objective.weights))[0]),
         task.total_steps,
         name_optimizer(task, rule),
         processes.size,
         objective.weights.is_cpu,
-        may_be_exact=has_gradients,
-        strategy=process.own_strategy,
+        may_be_exact=has_gradients and not writes_weights,
+        strategy=_name_strategy(config, has_gradients=has_gradients),
+        compress=config["compress"] or "",
+        obstacle=WRITES_WEIGHTS if writes_weights else "",
     )
     course = Course(module, shard.share, processes, job, lambda x: explain_trainer(x, is_cut=course.is_cut))
     if config.training.dtype not in ("float32", "float64"):
@@ -95,6 +100,14 @@ def check_task(
         if not objective.weights.is_cpu:
             torch.accelerator.synchronize(objective.weights.device)
         request = requests.send(Outcome(gradients, time.perf_counter() - began))
+
+
+def _name_strategy(config: Config, *, has_gradients: bool) -> str:
+    """Return the `CheckedJob.strategy` of the job that would begin with `config`."""
+    name = process.own_strategy
+    if name in ("", AUTO) and any(config[option] is not None for option in OF_LOCAL_STEPS):
+        return "averaging" if config["every"] and not name else "streaming-diloco"
+    return name or ("" if has_gradients else "averaging")
 
 
 @contextmanager

@@ -15,7 +15,14 @@ from typing import Any, Literal
 from anabranch.errors import CheckpointError, StorageError
 from anabranch.training.checkpoint.format import is_kept
 from anabranch.training.measure import UNRELIABLE_MARK
-from anabranch.training.run_directory import RunDirectory, SweepDirectory, list_checkpoints, read_json, read_toml
+from anabranch.training.run_directory import (
+    RunDirectory,
+    SweepDirectory,
+    list_checkpoints,
+    name_strategy,
+    read_json,
+    read_toml,
+)
 from anabranch.utils.platforms import delete_file
 
 State = Literal["finished", "stopped", "running", "damaged"]
@@ -109,7 +116,7 @@ def _describe_experiment(path: Path, kind: str, results_name: str) -> Entry:
 def _describe_config(config: dict[str, Any], workers: int) -> tuple[str, ...]:
     data, model = (config[name][name].removeprefix("python:") for name in ("data", "model"))
     size = "site" if config["parallel"].get("join") else f"x{workers}"
-    return Path(data).name, model, f"{config['parallel']['strategy']} {size}"
+    return Path(data).name, model, f"{name_strategy(config)} {size}"
 
 
 def format_result(summary: dict[str, Any]) -> str:

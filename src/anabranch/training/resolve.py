@@ -25,6 +25,7 @@ from anabranch.data.magnitude import (
 from anabranch.data.sharding import SHUFFLED, order_for_partition
 from anabranch.data.tables.encoding import MAX_CATEGORIES
 from anabranch.errors import UsageError, flag
+from anabranch.job.shared_settings import describe_strategy, with_period
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import ACTIVATION_MODULES
 from anabranch.models.rbm import GAUSSIAN
@@ -35,7 +36,6 @@ from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.objectives.outputs import LOSSES
 from anabranch.optim.settings import ADAMS
-from anabranch.strategies.multisite.shared_settings import describe_strategy, with_period
 from anabranch.strategies.one_process import OneProcess
 from anabranch.strategies.registry.declaration import rule_of
 from anabranch.training import plans

@@ -671,3 +671,10 @@ def describe_sites(membership: list[dict[str, Any]]) -> str:
         text += f". No round has an update from {format_name_list(sorted(idle))}"
     absence = f". This site missed {format_count(missed, 'round')}, which its training loss leaves out"
     return text + absence if missed > 0 else text
+
+
+def name_strategy(config: Mapping[str, Any]) -> str:
+    """Return the strategy with which the run of the stored tables `config` trains."""
+    parallel = config["parallel"]
+    keeps_exact = parallel.get("keeps_exact") and not config["model"]["model"].startswith("dbn")
+    return "allreduce" if keeps_exact else str(parallel["strategy"])

@@ -6,9 +6,9 @@ The job counts its steps through all phases. Each begins at the step at which th
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from anabranch.job.shared_settings import with_period
 from anabranch.strategies import Averaging, Strategy
 from anabranch.strategies.auto import Auto
-from anabranch.strategies.multisite.shared_settings import with_period
 from anabranch.strategies.runtime.stopping import BySteps
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining

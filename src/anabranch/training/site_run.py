@@ -19,10 +19,26 @@ from anabranch.comm.base import Communicator, LinkUsage, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.data.sharding import concatenate
 from anabranch.errors import AnabranchError, StorageError, UsageError, flag, spell_options
+from anabranch.job.checksums import project_values
+from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.embedding_rows import find_embeddings
+from anabranch.job.job_steps import JobSteps
+from anabranch.job.joint_stopping import JOINT_ERRORS, make_joint
+from anabranch.job.model_meaning import describe_meaning
+from anabranch.job.opening import open_site
+from anabranch.job.shared_settings import (
+    describe_module,
+    describe_strategy,
+    needs_equal_sites,
+)
+from anabranch.job.site_loop import SiteLoop, TaskPlace
+from anabranch.job.site_state import SiteState
+from anabranch.job.task_steps import train_site
 from anabranch.models import DBN
 from anabranch.models.frozen import compute_digest
 from anabranch.seeding import derive_seed
 from anabranch.sites import (
+    KEEPS_EXACT,
     UNKNOWN_MODEL,
     Hooks,
     JobDefinition,
@@ -39,21 +55,9 @@ from anabranch.sites import (
     parse_choice,
 )
 from anabranch.strategies import Shard, Strategy, Task, TaskState
+from anabranch.strategies.allreduce import Allreduce
+from anabranch.strategies.auto import Auto
 from anabranch.strategies.base import iter_steps
-from anabranch.strategies.multisite.checksums import project_values
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
-from anabranch.strategies.multisite.embedding_rows import find_embeddings
-from anabranch.strategies.multisite.job_steps import JobSteps
-from anabranch.strategies.multisite.joint_stopping import JOINT_ERRORS, make_joint
-from anabranch.strategies.multisite.model_meaning import describe_meaning
-from anabranch.strategies.multisite.opening import open_site
-from anabranch.strategies.multisite.shared_settings import (
-    describe_module,
-    describe_strategy,
-    needs_equal_sites,
-)
-from anabranch.strategies.multisite.site_loop import SiteLoop, TaskPlace
-from anabranch.strategies.multisite.site_state import SiteState
 from anabranch.strategies.runtime.roles import list_stored_global_weights
 from anabranch.strategies.runtime.task import get_roles, keep_last_edits
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
@@ -62,6 +66,7 @@ from anabranch.training.callbacks.progress import Display
 from anabranch.training.changes import follow_return
 from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.config.parallel import parse_site_part
+from anabranch.training.config.schema import Config
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
 from anabranch.training.inputs.data import get_fingerprint
 from anabranch.training.joining.comparing import LEAK, DataComparison
@@ -143,7 +148,7 @@ class _BackupTakeover(Callback):
 
 
 class _PhaseLoop(SiteLoop):
-    """The loop of the phase at that `place`, which calls `start` before its first step.
+    """The loop of the phase at that `place` in a run with `config`, which calls `start` before its first step.
 
     Attributes:
         task: The phase's present task.
@@ -151,13 +156,17 @@ class _PhaseLoop(SiteLoop):
 
     task: Task
 
-    def __init__(self, place: TaskPlace, start: Callable[[], None], *, has_gradients: bool) -> None:
+    def __init__(self, place: TaskPlace, start: Callable[[], None], config: Config) -> None:
         self.place = place
-        self.has_gradients = has_gradients
+        self.keeps_exact = bool(config.parallel.keeps_exact)
+        self._is_half = config.training.dtype not in ("float32", "float64")
         self._start = start
 
     def on_start(self) -> None:
         self._start()
+
+    def is_half_precision(self) -> bool:
+        return self._is_half
 
     def is_normalized(self, parameter: int) -> bool:  # noqa: ARG002
         return any(optimizer.normalizes_steps for optimizer in self.task.optimizers[:1])
@@ -184,6 +193,9 @@ class SiteRun:
     _received: TaskState | None = field(default=None, init=False)  # the state from which the next task continues
     _checked_names: set[str] = field(default_factory=set, init=False)
     _next_gain_seconds: float = field(default=0.0, init=False)
+
+    def __post_init__(self) -> None:
+        self._keeps_exact = bool(self.run.config.parallel.keeps_exact)
 
     @property
     def _name(self) -> str:
@@ -239,7 +251,7 @@ class SiteRun:
             membership.board.report_task(name)
         with ExitStack() as undo:
             self._steps.batch = task.shard.batch_size
-            loop = _PhaseLoop(self._find_place(number), start, has_gradients=not isinstance(self._model, DBN))
+            loop = _PhaseLoop(self._find_place(number), start, self.run.config)
             module_state = SiteState(network, membership.processes)
             sites = ElasticGroup(membership, self._steps, module_state, loop, undo, len(task.shard))
             journal.store_job(lambda: _describe_job(sites) | self._describe_doubt())
@@ -294,8 +306,13 @@ class SiteRun:
             self._describe_data(sites, task)
         if received:
             gc.collect()  # The earlier task and its strategy refer to each other, and hold several copies of the model.
+        strategy = self._phases[sites.loop.place.number].strategy
+        if isinstance(strategy, Allreduce | Auto):
+            steps = train_site(strategy, task, sites, comm)
+        else:
+            steps = iter_steps(strategy, task, comm)
         try:
-            for _ in iter_steps(self._phases[sites.loop.place.number].strategy, task, comm):
+            for _ in steps:
                 if received:  # The strategy has copied what it needs.
                     received.tensors.clear()
         except Rejoined as rejoined:
@@ -359,7 +376,8 @@ class SiteRun:
             tensor.copy_(values)
         if not is_changed:
             return
-        tensors["weights"] = torch.cat([tensors[name] for name in list_stored_global_weights(tensors)])
+        if names := list_stored_global_weights(tensors):  # Exact steps have sent the weights themselves.
+            tensors["weights"] = torch.cat([tensors[name] for name in names])
         tensors[MEMBERSHIP] = torch.tensor([[sites.membership.position]], device="cpu")
         self._received = TaskState((), rejoined.steps - place.offset, tensors)
         self.journal.abandon_task()
@@ -396,14 +414,17 @@ class SiteRun:
     def share_results(self, results: Mapping[str, float | None], seconds: float) -> dict[str, Any]:
         """Return the summary's entries on the test `results` of all sites. This site's have taken some `seconds`."""
         membership = self._membership
+        facts = self._describe_doubt()
+        if self._keeps_exact and not isinstance(self._model, DBN):
+            facts["strategy"] = "allreduce"
         if not (membership and membership.last and len(membership.last.weights) > 1):
-            return self._describe_doubt()
+            return facts
         local_results = {WEIGHT: len(self.run.dataset.test)} | {name: x for name, x in results.items() if x is not None}
         answers = membership.board.gather_results(local_results, _RESULT_SECONDS + _SLOWER * seconds)
         finite = {site: {name: x for name, x in each.items() if math.isfinite(x)} for site, each in answers.items()}
         means = {name: x for name, x in average_answers(finite.values()).items() if math.isfinite(x)}
         by_site = {site: {"examples": int(each.pop(WEIGHT, 0))} | each for site, each in finite.items()}
-        return ({"site_results": by_site, "mean_over_sites": means} if means else {}) | self._describe_doubt()
+        return ({"site_results": by_site, "mean_over_sites": means} if means else {}) | facts
 
     def _find_base(self, task: Task) -> str | torch.Tensor:
         """Return the trained model from which the state of `task` began: its weights, or their stored hash, or ""."""
@@ -524,6 +545,13 @@ class SiteRun:
                 f"another site its own {fewest:.1f} times. To give a site more parts, name it like 0-1/3."
             )
 
+    def _note_choice(self, entry: Record) -> None:
+        """Let the run's `config.toml` and summary tell if the job has changed to `auto`."""
+        if self._keeps_exact and "choice" in entry and not entry["choice"].get(KEEPS_EXACT):
+            self._keeps_exact = False
+            if self.folder:
+                self.folder.write_config(self.folder.read_config().with_options(keeps_exact=None))
+
     def _show_gain(self, entry: Record) -> None:
         """Print the shares and the gain, at first soon and then ever more rarely."""
         if "gain" not in entry or not self._membership:
@@ -539,6 +567,7 @@ class SiteRun:
     def _record(self, entry: Record) -> None:
         if self.ranks.rank == 0:
             self._check_repetition(entry)
+            self._note_choice(entry)
             self._check_parts(entry.get("members", ()))
             if self._membership:
                 self._comparison.compare(self._membership)

@@ -3,10 +3,17 @@
 It asks nothing of the device but tensors and their operators: no float64, pinned memory, streams or addresses.
 """
 
+import math
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
+from anabranch.utils.memory import is_out_of_memory
+
 UNRESTRICTED_TYPES = {"cpu", "cuda", "meta"}
+
+_unpinnable_sizes = set[int]()
 
 
 def is_portable(device: torch.device) -> bool:
@@ -59,3 +66,19 @@ class DeviceGenerator:
         seeded = self.get_state()
         self.set_state(present)
         return seeded
+
+
+def allocate_on_host(shape: Sequence[int], dtype: torch.dtype, *, for_device: torch.device) -> torch.Tensor:
+    """Return an empty host tensor for copies from and to a device. For a CUDA device it is pinned, if that is possible.
+
+    Pinned memory can run out long before ordinary memory does: WSL grants a process only 1 to 2 GB. Copies then block.
+    """
+    size = math.prod(shape) * dtype.itemsize
+    if for_device.type == "cuda" and size < min(_unpinnable_sizes, default=math.inf):
+        try:
+            return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+            _unpinnable_sizes.add(size)  # Each further attempt would wait for the device.
+    return torch.empty(shape, dtype=dtype, device="cpu")

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
+from anabranch.training.run_directory import RunDirectory, name_strategy, read_json, unreadable_error
 from anabranch.utils.option_names import to_standard_name
 
 Json = dict[str, Any]
@@ -67,7 +67,7 @@ class Run:
     def strategy(self) -> str:
         """The name of the training strategy, followed by the fine-tuning strategy if one was set."""
         finetuning = self.config.get("finetuning", {}).get("finetune_strategy")
-        stored = self.config["parallel"]["strategy"].removeprefix("python:")
+        stored = name_strategy(self.config).removeprefix("python:")
         training = re.sub(r"\w+(?==)", lambda name: to_standard_name(name[0]), stored)
         return f"{training}, then {finetuning}" if finetuning else training
 

@@ -25,6 +25,7 @@ from anabranch.integrations.frameworks.ddp_sites import find_site
 from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.loop.handle import get_progress
 from anabranch.loop.interface import spread
+from anabranch.loop.site_options import SiteOptions
 from anabranch.loop.wrappers import unwrap_optimizers
 from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
@@ -40,8 +41,10 @@ def attach(adapter: Adapter, settings: Settings) -> Attachment:
         return _attach(adapter, settings)
     from anabranch.loop.site.hosted import joining
 
-    with joining(settings.strategy, settings.options, may_resume=adapter.resumes) as (strategy, options):
-        return _attach(adapter, replace(settings, strategy=strategy, options=options))
+    with joining(SiteOptions.from_keywords(settings.options), may_resume=adapter.resumes) as site:
+        # The adapter needs to know these before `spread`, which adds the launcher's other options.
+        options = {**settings.options, "token_file": site.token_file, "split_batches": site.split_batches}
+        return _attach(adapter, replace(settings, options=options))
 
 
 def _attach(adapter: Adapter, settings: Settings) -> Attachment:

@@ -20,7 +20,7 @@ from anabranch.comm.tensors import all_gather_object, compute_checksum, find_dif
 from anabranch.errors import CheckpointError, UsageError, using_python_option_names
 from anabranch.hosted.site import note_checkpoint
 from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
-from anabranch.loop.arguments import LOOP_ARGUMENTS, list_options
+from anabranch.loop.arguments import LOOP_ARGUMENTS, list_options, upgrade_site_options
 from anabranch.loop.handle import view_state
 from anabranch.loop.interface import Spread
 from anabranch.loop.plan import LoopPlan
@@ -434,6 +434,8 @@ class Attachment:
             header = extra_state.decode(tensors[_HEADER], self._parameters[0].device)
         except (SafetensorError, KeyError, ValueError):
             return {}, {}, f"has a damaged strategy state for rank {rank}"
+        if self.is_site:
+            header["options"] = upgrade_site_options(header.get("options") or {})
         problem = ""
         if header["format"] > FORMAT:
             problem = f"has a strategy state of format {header['format']}, which needs a newer Anabranch"

@@ -13,7 +13,7 @@ from torch import Tensor
 from anabranch.backup import format_job
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import CheckpointError
-from anabranch.loop.arguments import list_options
+from anabranch.loop.arguments import list_options, upgrade_site_options
 from anabranch.loop.loop_arguments import LoopArguments
 from anabranch.loop.progress import LoopProgress
 from anabranch.loop.runner import Runner
@@ -239,6 +239,8 @@ class LoopCheckpoints:
         return {name: p for name, p in self._setup.module.named_parameters() if id(p) in trained}
 
     def _check_header(self, saved: Mapping[str, Any]) -> None:
+        if self._setup.elastic_group:
+            saved = {**saved, "options": upgrade_site_options(saved["options"])}
         parts = ["agreement"] if self._is_complete(saved) else ["agreement", "options"]
         old, new = ({name: x for part in parts for name, x in each[part].items()} for each in (saved, self._header))
         if differing := [name for name in old if new.get(name, old[name]) != old[name]]:

@@ -27,6 +27,11 @@ def collect_state(task: UserLoopTask, edits: WeightEditDetector, *, built_in: bo
     """
     # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
     tensors = task.state(settle=not built_in).tensors | {EDITS: edits.state()}
+    if "choice" in tensors and task.group and task.group.is_exact:
+        # torch.distributed.checkpoint loads only the entries that the present state has, so those must never change.
+        from anabranch.strategies.sync.carry import describe_idle_merge
+
+        tensors |= describe_idle_merge(task.objective.weights)
     if copies:
         tensors = {name: copy_to_host(x) for name, x in tensors.items()}
     return {"steps": torch.tensor(task.steps, device="cpu")} | tensors
@@ -42,9 +47,16 @@ def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
     # Earlier releases kept the outer optimizer of a half-precision module in that precision.
     half = torch.float16, torch.bfloat16
     tensors = {name: x.to(task.objective.weights.dtype) if x.dtype in half else x for name, x in state.items()}
-    if task.sites:
-        tensors[MEMBERSHIP] = task.sites.find_position(tensors, steps)
+    if task.group:
+        tensors[MEMBERSHIP] = task.group.find_position(tensors, steps)
     return TaskState((), steps, tensors)
+
+
+def drop_codec_state(state: dict[str, Tensor], current: Mapping[str, Tensor]) -> None:
+    """Remove what the codec of a fixed number of sites has stored in `state`, and exact steps have no use for."""
+    for name in ("unsent", "worth of unsent", "warm start of unsent"):
+        if name not in current:
+            state.pop(name, None)
 
 
 def check_state(

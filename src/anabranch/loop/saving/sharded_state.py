@@ -23,6 +23,7 @@ from anabranch.loop.saving.runner_state import EDITS
 from anabranch.loop.shard_group import ShardGroup, distribute_like
 from anabranch.models.flat import split_into_views
 from anabranch.optim.user import TorchOptimizers
+from anabranch.strategies.runtime.roles import Role, name_fragment
 from anabranch.strategies.runtime.task import get_roles
 from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
 
@@ -30,6 +31,7 @@ _TABLE = "shards"
 _ROWS = 256  # The table's shape must not depend on the number of shards.
 _OUTER_MOMENTUM = re.compile(r"optimizer\.\d+\.momentum_buffer")
 _FRAGMENT_NUMBER = re.compile(r"\.\d+")
+_PER_WEIGHT: tuple[Role, ...] = ("global weights", "residual", "pending update")
 _SCALARS = ("steps", "worth of ")
 
 
@@ -132,7 +134,8 @@ class ShardedState:
         """
         groups: dict[str, list[str]] = {}
         weights = self._flat.weights
-        per_weight = get_roles(self._runner.task).list_names("global weights", "residual", "pending update")
+        per_weight = get_roles(self._runner.task).list_names(*_PER_WEIGHT)
+        per_weight += [name_fragment(role, 0) for role in _PER_WEIGHT]  # Exact steps have placeholders without roles.
         for name, x in state.items():
             if x.dim() != 1 or x.dtype != weights.dtype or name == EDITS or name.startswith(_SCALARS):
                 continue

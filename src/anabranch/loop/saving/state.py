@@ -10,7 +10,7 @@ from torch import Tensor
 
 from anabranch.errors import UsageError
 from anabranch.loop.ranks.runner_group import RunnerGroup
-from anabranch.loop.saving.runner_state import check_state, is_replicated
+from anabranch.loop.saving.runner_state import check_state, drop_codec_state, is_replicated
 from anabranch.loop.setup import Setup
 from anabranch.models import extra_state
 from anabranch.optim.stored import pad_json
@@ -98,7 +98,10 @@ class StateFormat:
         runner_states = [dict(part) for group, state in pairs for part in group.split_state(state)]
         rank, size = header.get("rank", place)
         for runner, runner_state in zip(self._runners, runner_states, strict=True):
-            check_state(runner_state, runner.state(), runner.task, built_in=runner.built_in)
+            current = runner.state()
+            if self._setup.elastic_group and self._name == "allreduce":
+                drop_codec_state(runner_state, current)
+            check_state(runner_state, current, runner.task, built_in=runner.built_in)
             if (
                 (rank, size) != place
                 and not self._setup.elastic_group

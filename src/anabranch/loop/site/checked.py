@@ -1,10 +1,8 @@
 """The feed that a loop gets under `anabranch check`, with the facts from which its speed is predicted."""
 
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from itertools import accumulate, pairwise
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -14,8 +12,8 @@ from anabranch.hosted.check_report import CheckedJob
 from anabranch.hosted.site import process
 from anabranch.loop.arguments import name_optimizers
 from anabranch.loop.scaler import watching_scaler
-from anabranch.loop.site.early_buckets import measure_overlap
-from anabranch.loop.site.exact import needs_exact, suits_exact
+from anabranch.loop.site.backward_clock import BackwardClock
+from anabranch.loop.site.exact import find_obstacle, needs_exact, suits_auto
 from anabranch.sites import SiteProcesses
 from anabranch.utils.torch_compat import is_dtensor
 
@@ -33,35 +31,33 @@ def make_checked_feed(
         name_optimizers(optimizers),
         processes.size,
         trained[0].is_cpu,
-        suits_exact(module, optimizers),
+        suits_auto(module, optimizers),
         needs_exact(optimizers),
         strategy=process.own_strategy,
         compress=process.own_compress,
+        obstacle=find_obstacle(module, optimizers),
     )
     feed = CheckedFeed(processes, module, declared, optimizers, job)
     for optimizer in optimizers:
         _hooks.enter_context(watching_scaler(optimizer, lambda _: setattr(feed, "has_scaler", True)))
     if processes.size == 1 and trained[0].device.type in ("cpu", "cuda") and not any(map(is_dtensor, trained)):
-        feed.measure_overlap = _BackwardClock(feed, trained).measure_overlap  # Only such a site sends early.
+        feed.measure_overlap = _time_backward_passes(feed, trained)  # Only such a site sends early.
     return feed
 
 
-class _BackwardClock:
-    """The times at which the `parameters` of the loop with that `feed` have got their last gradients of a step."""
+def _time_backward_passes(feed: CheckedFeed, parameters: Sequence[Tensor]) -> Callable[[], float]:
+    """Return a function that tells the seconds of sending which a site's last backward pass would have hidden."""
+    clock = BackwardClock([p.numel() for p in parameters], parameters[0].device)
 
-    def __init__(self, feed: CheckedFeed, parameters: Sequence[Tensor]) -> None:
-        self._feed = feed
-        self._spans = [slice(*ends) for ends in pairwise(accumulate((p.numel() for p in parameters), initial=0))]
-        self._times: list[float | None] = [None] * len(parameters)
-        for index, parameter in enumerate(parameters):
-            parameter.register_post_accumulate_grad_hook(partial(self._note_gradient, index))  # type: ignore[no-untyped-call]
+    def note_gradient(index: int, _: Tensor) -> None:
+        if feed.may_complete_gradient:
+            clock.note_gradient(index)
 
-    def _note_gradient(self, index: int, _: Tensor) -> None:
-        if self._feed.may_complete_gradient:
-            self._times[index] = time.perf_counter()
+    def measure() -> float:
+        seconds = clock.measure()
+        clock.reset()
+        return seconds
 
-    def measure_overlap(self) -> float:
-        """Return the seconds of sending that the step's last backward pass would have hidden, as a site would."""
-        seconds = measure_overlap(self._spans, self._times, time.perf_counter())
-        self._times = [None] * len(self._times)
-        return max(0.0, seconds)
+    for index, parameter in enumerate(parameters):
+        parameter.register_post_accumulate_grad_hook(partial(note_gradient, index))  # type: ignore[no-untyped-call]
+    return measure

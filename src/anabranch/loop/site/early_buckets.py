@@ -4,27 +4,22 @@ A trainer's feed names its last microbatch, and in other loops the last pass is 
 by then too. So nothing leaves until a step has shown that the weight at that moment was the final one.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import accumulate, pairwise
-from typing import Any
 
 from torch import Tensor
 
-from anabranch.comm.compression.streamed_mean import LEAST_BUCKET
 from anabranch.feed.base import Feed
+from anabranch.job.early_gradient import EarlyGradient
+from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.job_steps import Work
+from anabranch.loop.site.backward_clock import BackwardClock
 from anabranch.loop.site.pass_guess import PassGuess
 from anabranch.models.flat import FlatParameters
 from anabranch.sites import Relay
-from anabranch.strategies.multisite.early_gradient import EarlyGradient
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
-from anabranch.strategies.multisite.job_steps import Work
-from anabranch.utils.framework_compat import get_inverse_scale
 
 _PAUSE = 2  # steps without a guess after a wrong one
-_NEARLY_HIDDEN = 0.1  # of the backward pass, by which the last bucket may outlast it
 
 
 def can_send_early(sites: ElasticGroup, flat: FlatParameters) -> bool:
@@ -39,19 +34,6 @@ def can_send_early(sites: ElasticGroup, flat: FlatParameters) -> bool:
     return is_relayed and has_streams and membership.processes.size == 1 and not flat.is_sharded
 
 
-def measure_overlap(spans: list[slice], times: list[float | None], end: float) -> float:
-    """Return the seconds of sending that a backward pass nearly hides, if the buckets leave from the last to the first.
-
-    The gradients with these `spans` were complete at those `times`, or None if they had none, and the pass has ended at
-    `end`. One that yields them evenly and in order hides its whole length. One that ends with a large one hides little.
-    """
-    length = spans[-1].stop
-    leads = [(span, end - at) for span, at in zip(spans, times, strict=True) if at is not None]
-    tolerance = _NEARLY_HIDDEN * max((lead for _, lead in leads), default=0.0)
-    hidden = min(((lead + tolerance) / min(1, (x.stop + LEAST_BUCKET) / length) for x, lead in leads), default=0.0)
-    return hidden - tolerance
-
-
 class EarlyBuckets:
     """The sender of the gradients of `flat` to the other `sites`.
 
@@ -59,7 +41,7 @@ class EarlyBuckets:
         sites: The sites.
         flat: The parameters.
         is_collecting: Function that tells whether the present gradients count for a step that has yet to begin.
-        get_scaler: Function that returns the loop's `GradScaler`, or None.
+        begin: Function that begins to send the gradient of some work, or returns None if the job does not allow that.
 
     Attributes:
         feed: The owner of the loop's data, once there is one.
@@ -70,14 +52,15 @@ class EarlyBuckets:
         sites: ElasticGroup,
         flat: FlatParameters,
         is_collecting: Callable[[], bool],
-        get_scaler: Callable[[], Any],
+        begin: Callable[[Work], EarlyGradient | None],
     ) -> None:
         self.feed: Feed | None = None
         self._sites = sites
         self._flat = flat
         self._is_collecting = is_collecting
-        self._get_scaler = get_scaler
-        self._spans = [slice(*ends) for ends in pairwise(accumulate((x.numel() for x in flat.parts), initial=0))]
+        self._begin = begin
+        self._clock = BackwardClock([x.numel() for x in flat.parts], flat.parameters[0].device)
+        self._spans = self._clock.spans
         self._guess = PassGuess(len(self._spans), _PAUSE)
         self._knows_weight = False  # whether the last step has ended with the work of its last pass
         self._sent: EarlyGradient | None = None  # the gradient whose round is running
@@ -85,7 +68,7 @@ class EarlyBuckets:
         self._begin_passes()
 
     def _begin_passes(self) -> None:
-        self._times: list[float | None] = [None] * len(self._spans)
+        self._clock.reset()
         self._work: Work | None = None  # as of the last pass, once that has begun
         self._gradient: EarlyGradient | None = None
 
@@ -103,7 +86,7 @@ class EarlyBuckets:
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         if not (self.feed and self.feed.may_complete_gradient and self._is_collecting()):
             return
-        self._times[index] = time.perf_counter()
+        self._clock.note_gradient(index)
         if not self._guess.count(index):
             return
         if self._work is None:
@@ -116,14 +99,8 @@ class EarlyBuckets:
         self._work = sites.steps.preview_step(*feed.preview_count() or sites.steps.step_count)
         if self._guess.is_paused or not self._knows_weight:
             return
-        scaler = self._get_scaler()
         parameters = self._flat.parameters
-        self._gradient = sites.exact.exchange.begin_early(
-            sites.describe_arrival(0, self._work),
-            self._flat.weights,
-            parameters[0].device,
-            get_inverse_scale(scaler) if scaler and scaler.is_enabled() else None,
-        )
+        self._gradient = self._begin(self._work)
         for index in self._guess.list_unused() if self._gradient else ():
             assert self._gradient is not None
             self._gradient.add(self._spans[index], parameters[index].grad)
@@ -137,12 +114,12 @@ class EarlyBuckets:
         overlap = 0.0
         if self._knows_weight and not self._guess.is_paused:
             self._sites.finish_queued_work()
-            overlap = measure_overlap(self._spans, self._times, time.perf_counter())
+            overlap = self._clock.measure()
         self._sent = self._gradient
         self._has_more_passes = self._guess.is_exceeded
         self._guess.end_step()
         self._begin_passes()
-        return round(max(0.0, overlap), 4)
+        return round(overlap, 4)
 
     def end_round(self, *, is_counted: bool) -> None:
         """Learn from the round of that step, in which the site's gradient `is_counted` unless it was of no use."""

@@ -7,23 +7,33 @@ examples of its own, as when it catches up, the mean of the others replaces a gr
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, cast
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from anabranch.comm.base import Communicator
 from anabranch.errors import DivergedError, UsageError
 from anabranch.feed.loop_losses import measure_gradients
-from anabranch.loop.adapters import UserLoop
+from anabranch.job.contribution import Contribution, StepNotes
+from anabranch.job.early_gradient import EarlyGradient
+from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.exact_steps import ExactSteps
+from anabranch.job.handover import SHARED_OPTIMIZER
+from anabranch.job.job_steps import Work
+from anabranch.job.site_steps import SiteSteps
+from anabranch.loop.adapters import UserLoop, UserLoopTask
 from anabranch.loop.site.early_buckets import EarlyBuckets, can_send_early
 from anabranch.models.flat import FlatParameters
+from anabranch.optim import FlatOptimizer
 from anabranch.optim.factories import step_needs_arguments, switches_weights
 from anabranch.optim.group_settings import Group, encode_settings, iter_differences
 from anabranch.optim.sharing import adopt_optimizers, describe_optimizer, share_optimizers
-from anabranch.strategies import Task
-from anabranch.strategies.multisite.contribution import Contribution, StepNotes
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
-from anabranch.types import Batch, Step
+from anabranch.strategies.allreduce import Allreduce
+from anabranch.strategies.auto import Auto
+from anabranch.utils.framework_compat import get_inverse_scale
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
 
@@ -38,25 +48,42 @@ def needs_exact(optimizers: Sequence[Optimizer]) -> bool:
     return any(map(switches_weights, optimizers))
 
 
-def suits_exact(module: nn.Module, optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether auto may choose exact steps for a loop that trains `module` with these `optimizers`."""
+def find_obstacle(module: nn.Module, optimizers: Sequence[Optimizer]) -> str:
+    """Return why a loop that trains `module` with these `optimizers` is sure to be unfit for exact steps, or ""."""
     embeddings = [each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
-    writes_weights = any(each.max_norm is not None for each in embeddings)
-    # Several optimizers may each have a backward pass of their own.
-    return len(optimizers) == 1 and not (step_needs_arguments(optimizers[0]) or writes_weights)
+    if any(each.max_norm is not None for each in embeddings):
+        return "an embedding with max_norm writes to its own weights"
+    for optimizer in filter(step_needs_arguments, optimizers):
+        return f"{type(optimizer).__name__} may compute several gradients in a step"
+    return ""
+
+
+def suits_auto(module: nn.Module, optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether auto may choose exact steps. Several optimizers may each have a backward pass of their own."""
+    return len(optimizers) == 1 and not find_obstacle(module, optimizers)
+
+
+def _make_refusal(obstacle: str, alternative: str = "") -> UsageError:
+    option = "`anabranch host --strategy auto`" if is_hosted() else "strategy='auto'"
+    return UsageError(
+        f"This loop cannot take exact steps, because {obstacle}. Use {option} for local steps, whose result is close "
+        f"to that of one machine.{alternative}"
+    )
 
 
 class LoopStepper:
     """The `Stepper` of a user's `loop` among these `sites`. Its `optimizers` train the parameters `flat` of `module`.
 
+    The optimizer's hooks call `before_update` and `after_update` for as long as the site's steps are exact.
+
     Attributes:
-        task: The strategy's present task.
+        steps: The steps of the present task, under allreduce or auto.
         scaler: The loop's `GradScaler`, if it has one.
         is_spare: Whether the gradient of the next step must not count.
         early: The sender of its gradients during the backward pass.
     """
 
-    task: Task
+    _task: UserLoopTask
 
     def __init__(
         self,
@@ -70,18 +97,21 @@ class LoopStepper:
         self._loop = loop
         self._flat = flat
         self._optimizers = optimizers
+        self._received: Mapping[str, Tensor] | None = None  # the optimizer of another site, until it is adopted
         self._received_weights: Tensor | None = None
+        self._first_weights: Tensor | None = None
+        self.steps: SiteSteps | None = None
         self._own_settings = list[tuple[Group, str, Any, Any]]()  # each with the value that has replaced it
         self._result: tuple[Tensor | None, StepNotes] = (None, StepNotes())
-        self._gradient: Tensor | None = None
         self._is_counted = False
         self._has_reported = False
         self.scaler: Any = None
         self.is_spare = False
-        self.early = EarlyBuckets(sites, flat, self._is_collecting, lambda: self.scaler)
+        self.early = EarlyBuckets(sites, flat, self._is_collecting, self._begin_early)
         self._exact_hooks = ExitStack()
         self.needs_exact = needs_exact(optimizers)
-        self.suits_exact = suits_exact(module, optimizers)
+        self.suits_auto = suits_auto(module, optimizers)
+        self._obstacle = find_obstacle(module, optimizers)
 
     @contextmanager
     def hooked(self, has_stepped: Callable[[], bool]) -> Iterator[None]:
@@ -92,9 +122,10 @@ class LoopStepper:
 
         def check(_: Tensor) -> None:
             if self._loop.updating and self._sites.is_exact and has_stepped():
-                raise UsageError(
-                    "Sites average their gradients once in a step, but this loop has another backward pass between "
-                    "the steps of its optimizers. Step all of them after the last one, or use 'auto'."
+                self._undo_first_step()
+                raise _make_refusal(
+                    "it has another backward pass between the steps of its optimizers, as a GAN does",
+                    " Or step all of them after the last backward pass.",
                 )
 
         with ExitStack() as stack:
@@ -117,14 +148,102 @@ class LoopStepper:
     def _is_collecting(self) -> bool:
         return self._sites.is_exact and not (self._loop.updating or self._loop.finishing or self.is_spare)
 
+    def _begin_early(self, work: Work) -> EarlyGradient | None:
+        if not (self.steps and self.steps.exact and self.steps.may_send_early):
+            return None
+        scale = get_inverse_scale(self.scaler) if self.scaler and self.scaler.is_enabled() else None
+        return self.steps.exact.begin_early(work, self._flat.parameters[0].device, scale)
+
     def end_exact_steps(self) -> None:
         """Remove the hooks and free the memory that local steps do not need."""
         self._exact_hooks.close()
         self._loop.gradients.release()
 
+    # The task.
+
+    def begin_task(self, task: UserLoopTask, comm: Communicator, strategy: object) -> None:
+        """Follow `task` from now on, which may have the state of another site. `comm` has only this site."""
+        self._task = task
+        self._received = task.restored_tensors(SHARED_OPTIMIZER) or None
+        self.steps = None
+        if isinstance(strategy, Allreduce | Auto):
+            self.steps = SiteSteps(task, self._sites, comm, strategy, cast(FlatOptimizer, self._loop), self)
+        # The loop's `optimizer.train()` may yet move the weights by a state that does not belong to them.
+        keeps_weights = self.needs_exact and self._received is not None
+        self._received_weights = self._flat.weights.to("cpu", copy=True) if keeps_weights else None
+
+    def enter(self) -> None:
+        """Enter the job, and wait until the first exact step may begin."""
+        self._task.enter()
+        self._wait_for_step()
+
+    def _wait_for_step(self) -> None:
+        if not self._sites.is_exact:  # The strategy continues from here.
+            return
+        if self._loop.finishing:
+            self._sites.end()
+        else:
+            self._task.prepare_step()
+
     # The step.
 
-    def compute(self, batch: Batch) -> Contribution:  # noqa: ARG002
+    @property
+    def _exact(self) -> ExactSteps:
+        assert self.steps is not None
+        assert self.steps.exact is not None
+        return self.steps.exact
+
+    def before_update(self) -> None:
+        """Replace the loop's gradient by the mean of the sites, unless the job has just changed to local steps."""
+        self._sites.catch_up()
+        if not self._sites.is_exact:
+            return
+        if not self._task.steps:
+            self._check_first_step()
+        own = self._compute()
+        self._give(own.gradient, *self._exact.average(own))
+
+    def after_update(self) -> None:
+        """End the step that the loop has just taken, if any, and get ready for the next or for the end."""
+        assert self.steps is not None
+        if self._loop.updating:
+            self._loop.updating = False
+            self._result = (None, StepNotes())
+            self._first_weights = None
+            self.restore_settings()
+            self._task.record_step(0.0, 1)
+            self.steps.end_exact_step()
+        self._wait_for_step()
+
+    def _check_first_step(self) -> None:
+        """Refuse a loop that is unfit for the exact steps which it has got by default.
+
+        That waits for this moment, since the loop might have loaded the state of a job with local steps.
+        """
+        if not (self.steps and self.steps.keeps_exact):
+            return
+        if self._obstacle:
+            raise _make_refusal(self._obstacle)
+        groups = [[p for group in each.param_groups for p in group["params"]] for each in self._optimizers]
+        if len({any(p.grad is not None for p in group) for group in groups}) > 1:
+            raise _make_refusal(
+                "its optimizers get their gradients in turn, as those of a GAN do",
+                " If one is only idle at first, name the strategy allreduce.",
+            )
+        if len(groups) > 1:  # Only a second backward pass would show that they take turns.
+            self._first_weights = self._flat.weights.to("cpu", copy=True)
+
+    def _undo_first_step(self) -> None:
+        if self._first_weights is not None:
+            with torch.no_grad():
+                self._write_weights(self._first_weights)
+
+    def _write_weights(self, weights: Tensor) -> None:
+        self._flat.is_outdated = False
+        self._flat.weights.copy_(weights)
+        self._flat.push()
+
+    def _compute(self) -> Contribution:
         loop = self._loop
         self._is_counted = self._sites.steps.has_examples and not self.is_spare
         self.is_spare = False
@@ -133,33 +252,29 @@ class LoopStepper:
         settings = [*encode_settings(self._optimizers), self.scaler.get_scale() if self.scaler else 0.0]
         overlap_seconds = self.early.end_passes()
         is_lasting = loop.in_place or self._flat.weights.is_cpu
-        self._gradient = loop.gradients.gather() if is_lasting else loop.gradients.copy()
         return Contribution(
-            self._gradient,
+            loop.gradients.gather() if is_lasting else loop.gradients.copy(),
             StepNotes(unused, overflow, settings),
             self._is_counted and not overflow,
             checks_gradient=True,
             overlap_seconds=overlap_seconds,
         )
 
-    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step:
+    def _give(self, own: Tensor, mean: Tensor | None, notes: StepNotes) -> None:
         membership = self._sites.membership
         self.early.end_round(is_counted=self._is_counted and not (notes.overflow or membership.is_left_out))
         scale = notes.settings[-1]
         if self.scaler and scale not in (0, self.scaler.get_scale()):  # A newcomer's would overflow for a while.
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale})
-        self._result = (self._gradient if notes.is_undefined else mean, notes)
-        self._gradient = None
+        self._result = (own if notes.is_undefined else mean, notes)
         self._give_result()
-        self._loop.wait_for_update(replaced=True)
-        self._result = (None, StepNotes())
-        self.restore_settings()
-        return self.task.step(0.0, batch)
+        self._loop.updating = True
+        self._loop.replaced = True
 
     def repeat(self) -> None:
         """Give the loop the open step's mean again, in place of the gradient that it has computed since. Collective."""
         self.is_spare = False
-        self._sites.exact.exchange.restore()
+        self._exact.restore_mean()
         self._give_result()
 
     def _give_result(self) -> None:
@@ -182,7 +297,7 @@ class LoopStepper:
         norm = measure_gradients(self._flat.parameters)
         if self._sites.membership.processes.any(norm is not None and not norm.isfinite()):
             raise DivergedError(
-                f"The gradients of all sites were not finite at step {self.task.steps + 1:,}. To fix this, "
+                f"The gradients of all sites were not finite at step {self._task.steps + 1:,}. To fix this, "
                 f"{DivergedError.remedy}, or skip such a step after replica.average_gradients()."
             )
 
@@ -195,9 +310,9 @@ class LoopStepper:
             if self._is_counted and not (self._has_reported or math.isclose(local_value, value, rel_tol=1e-6)):
                 self._has_reported = True
                 notice(
-                    f"At step {self.task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take the "
-                    f"same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, and pass "
-                    "the scheduler to spread."
+                    f"At step {self._task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take "
+                    f"the same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, "
+                    "and pass the scheduler to spread."
                 )
 
     def restore_settings(self) -> None:
@@ -210,24 +325,16 @@ class LoopStepper:
     # The state of the optimizers.
 
     def export_optimizer(self) -> Mapping[str, Tensor]:
-        received = self._sites.exact.received_optimizer
-        return share_optimizers(self._optimizers, self._flat.parameters) if received is None else received
-
-    def note_start(self) -> None:
-        """Note that the strategy has just started, perhaps from the state of another site."""
-        # The loop's `optimizer.train()` may yet move the weights by a state that does not belong to them.
-        keeps_weights = self.needs_exact and self._sites.exact.received_optimizer is not None
-        self._received_weights = self._flat.weights.to("cpu", copy=True) if keeps_weights else None
+        return self._received or share_optimizers(self._optimizers, self._flat.parameters)
 
     def adopt_received(self) -> None:
         """Give the optimizers a state that has come from another site, now that the loop has loaded any of its own."""
-        if (received := self._sites.exact.take_received()) is None:
+        if self._received is None:
             return
-        adopt_optimizers(self._optimizers, self._flat.parameters, received)
+        adopt_optimizers(self._optimizers, self._flat.parameters, self._received)
+        self._received = None
         if self._received_weights is not None:
-            self._flat.is_outdated = False
-            self._flat.weights.copy_(self._received_weights)
-            self._flat.push()
+            self._write_weights(self._received_weights)
             self._received_weights = None
         for optimizer in filter(switches_weights, self._optimizers):
             optimizer.train()  # type: ignore[attr-defined]

@@ -1,167 +1,155 @@
-"""The arguments that make a call of `spread` a site of the job of `anabranch host` or `join`."""
+"""The options that make a call of `spread` a site of the job of `anabranch host` or `join`."""
 
-import inspect
 import os
-import shlex
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
 from torch import nn
 
-from anabranch.comm.compression.codec import FewBits, prepare_codec
 from anabranch.errors import UsageError
 from anabranch.hosted.site import HostedSite, process
-from anabranch.loop.arguments import DEFAULT_STRATEGY, TRAINING_NUMBER, YIELDED_STEPS
+from anabranch.loop.arguments import TRAINING_NUMBER
 from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop, watch_hosted_training
 from anabranch.loop.saving.site_copy import SiteCopy
+from anabranch.loop.site_options import SiteOptions
+from anabranch.loop.strategy_request import Resolved, StrategyRequest, format_strategy
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
-from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
-from anabranch.strategies.multisite.shared_settings import list_strategy_values
-from anabranch.strategies.registry.catalogue import CATALOGUE
-from anabranch.strategies.registry.declaration import AUTO
-from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, to_option_arguments
-from anabranch.utils.fields import DefaultStr
+from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
+from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_compat import is_dtensor
 
-Arguments = tuple[StrategyLike, dict[str, Any]]
 
-_CHECKED = ("steps", "steps_per_epoch", "process_group", "loss_reduction", YIELDED_STEPS)
+class HostedCall(NamedTuple):
+    """A call of `spread` with what the launcher adds. `loop` has the arguments of `LoopArguments`."""
+
+    request: StrategyRequest
+    site: SiteOptions
+    loop: dict[str, Any]
+    is_trainer: bool
+
+    def note_options(self, resolved: Resolved) -> None:
+        """Store what the site has just adopted, so that it can resume or take over without the job."""
+        if self.site.has_waited:
+            name = catalogue.name_of(resolved.strategy)
+            text = None if resolved.keeps_exact or not name else format_strategy(name, resolved.adopted)
+            splits = bool(self.site.job.get("split_batches"))
+            HostedSite.read().write_note("options", {"strategy": text, "split_batches": splits})
+
+    def watch(self, replica: Spread) -> None:
+        """Let the launcher follow the training of `replica`, the result of this call."""
+        watch_hosted_training(replica)
+        if not self.is_trainer:
+            watch_hosted_loop(replica)
 
 
-def call_as_site(spread: Callable[..., Spread], *args: Any, **keywords: Any) -> Spread:
-    """Call `spread` with these arguments, and with the launcher's for those that they leave out."""
-    try:
-        options = dict(inspect.signature(spread).bind(*args, **keywords).arguments)
-    except TypeError as error:
-        raise UsageError(f"The call of spread is wrong: {error}. Write: spread(model, optimizer)") from None
-    options |= options.pop("options", {})
-    module = options.pop("module")
-    optimizer = options.pop("optimizer")
-    strategy = options.pop("strategy", DEFAULT_STRATEGY)
+def enter_launched_job(
+    module: nn.Module,
+    optimizer: Any,
+    process_group: object,
+    request: StrategyRequest,
+    own: SiteOptions,
+    loop: Mapping[str, Any],
+    undo: ExitStack,
+) -> HostedCall:
+    """Return the call of `spread` with these arguments as the launcher completes it. It lasts until `undo` closes."""
     check_module(module)
-    _check_ranks(module, options)
-    if not process.is_joining and list_abandoned(unwrap_optimizers(optimizer)):  # The sites would wait for each other.
+    _check_ranks(module, process_group)
+    is_trainer = process.is_joining
+    if not is_trainer and list_abandoned(unwrap_optimizers(optimizer)):  # The sites would wait for each other.
         raise UsageError(
             "The program calls spread again for the same optimizer, before finish(). Call it once, before all epochs."
         )
     hosted = HostedSite.read()
-    is_trainer = process.is_joining
-    may_resume = options.get("out") is not None
-    if not (may_resume or is_trainer or hosted.check or options.get("backup")):
-        options["out"] = SiteCopy(hosted, module)
+    loop = dict(loop)
+    may_resume = "out" in loop
+    if not (may_resume or is_trainer or hosted.check or "backup" in loop):
+        loop["out"] = SiteCopy(hosted, module)
         may_resume = (hosted.read_note("saved") or [0])[0] > 0
-    completing = joining(strategy, options, may_resume=may_resume)
-    with nullcontext((strategy, options)) if is_trainer else completing as (strategy, options):
-        replica = spread(module, optimizer, strategy, **options)
-    watch_hosted_training(replica)
-    if not is_trainer:
-        watch_hosted_loop(replica)
-    return replica
+    site = undo.enter_context(joining(own, may_resume=may_resume))
+    if hosted.check:  # The loop computes its gradients as a site would, but meets and stores nothing.
+        _note_checked(hosted, request, loop.get("out"))
+        steps = {"steps": loop["steps"]} if "steps" in loop else {}
+        return HostedCall(replace(request, strategy="allreduce", options={}), site, steps, is_trainer)
+    if hosted.strategy and not request.is_default:
+        notice(f"The script names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
+    if process.job_number > 1:
+        loop["agree"] = {**loop.get("agree", {}), TRAINING_NUMBER: process.job_number}
+    return HostedCall(request, site, loop, is_trainer)
 
 
 @contextmanager
-def joining(strategy: StrategyLike, options: Mapping[str, Any], *, may_resume: bool) -> Iterator[Arguments]:
-    """Yield a script's `strategy` and `options` for `spread`, with the launcher's for those that it has not set.
+def joining(own: SiteOptions, *, may_resume: bool) -> Iterator[SiteOptions]:
+    """Yield the script's `own` options, with the launcher's for those that it has not set.
 
     Another site first waits for the job. Only one that `may_resume` it does not, since it may have the newest state.
     """
     hosted = HostedSite.read()
-    passed = {name: value for name, value in options.items() if value is not None}
-    if hosted.check:
-        yield from _iter_checked_arguments(strategy, passed)
-        return
-    if passed.get("survive"):
-        raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
-    check_same_coordinator(
-        hosted.token_file, passed.get("join", passed.get("store")), passed.get("token"), passed.get("token_file")
-    )
-    job_strategy, splits = _find_job_options(hosted, passed, may_resume=may_resume)
-    added: dict[str, Any] = {"start_sites": hosted.start_sites}
-    if not passed.keys() & {"token", "token_file"}:
-        added["token_file"] = hosted.token_file
-    if "examples_per_step" not in passed:
-        added["split_batches"] = splits
-    if isinstance(strategy, DefaultStr):
-        strategy = job_strategy or strategy
-    elif hosted.strategy:
-        notice(f"The script names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
-    if process.job_number > 1:
-        passed["agree"] = {**passed.get("agree", {}), TRAINING_NUMBER: process.job_number}
-    process.is_joining = True
-    try:
-        yield strategy, {**options, **added, **passed}
-    finally:
-        process.is_joining = False
-        process.job_options = {}
+    if hosted.check and (own.split_batches is False or own.examples_per_step is not None):
+        from anabranch.check.course import end_for_added_batches
 
-
-def _iter_checked_arguments(strategy: StrategyLike, passed: Mapping[str, Any]) -> Iterator[Arguments]:
-    """Yield the arguments with which a loop computes its gradients as a site would, but meets and stores nothing."""
-    from anabranch.check.course import end_for_added_batches
-
-    if passed.get("split_batches") is False or "examples_per_step" in passed:
         end_for_added_batches()
-    if isinstance(passed.get("out"), str | os.PathLike):
-        process.outputs.append(str(Path(passed["out"]).resolve()))
-    parsed = parse_strategy(HostedSite.read().strategy or AUTO if isinstance(strategy, DefaultStr) else strategy)
-    process.own_strategy = "" if isinstance(strategy, DefaultStr) and parsed.name == AUTO else parsed.name
-    process.own_compress = str(passed.get("compress", parsed.options.get("compress", "")))
-    process.is_joining = True
+    is_nested = process.is_joining  # A trainer's callback has entered first, and now calls `spread`.
+    if not is_nested:
+        process.launcher_options = _find_launcher_options(hosted, own, may_resume=may_resume)
     try:
-        yield "allreduce", {name: passed[name] for name in _CHECKED if name in passed} | {"split_batches": True}
+        yield process.launcher_options if hosted.check else own.complete(process.launcher_options)
     finally:
-        process.is_joining = False
+        if not is_nested:
+            process.launcher_options = None
 
 
-def _find_job_options(hosted: HostedSite, passed: Collection[str], *, may_resume: bool) -> tuple[str | None, bool]:
-    """Return the job's strategy with those options that the script has not `passed`, and whether it splits batches."""
+def _find_launcher_options(hosted: HostedSite, own: SiteOptions, *, may_resume: bool) -> SiteOptions:
+    if hosted.check:
+        return SiteOptions(split_batches=True)
+    if own.survive:
+        raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
+    check_same_coordinator(hosted.token_file, own.store, own.token, own.token_file)
+    options = SiteOptions(token_file=hosted.token_file, start_sites=hosted.start_sites)
     if hosted.is_first:
-        return hosted.strategy, hosted.split_batches
+        strategy = hosted.strategy or (AUTO if hosted.read_consent() == AUTO else None)
+        return replace(options, strategy=strategy, split_batches=hosted.split_batches)
     if may_resume and (noted := hosted.read_note("options")):
-        return noted["strategy"], noted["split_batches"]
+        return replace(options, strategy=noted["strategy"], split_batches=noted["split_batches"])
+    job = _wait_for_job(hosted)
+    return replace(options, job=job, has_waited=True, split_batches=bool(job.get("split_batches")))
+
+
+def _wait_for_job(hosted: HostedSite) -> Mapping[str, Any]:
+    """Return the options of the site's job, once the first site has defined it."""
     relay: Any = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
     with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
-        # The first site is compiling the same kernels, which takes seconds on a new machine.
-        prepare_codec(FewBits(4), torch.zeros(1, device="cpu"))
         job = lobby.wait_for_turn()
         seeds = lobby.find_seeds()
     assert job is not None
     if seeds and seeds != hosted.seed_texts and not process.has_trained:
         hosted.ask_for_restart(seeds)  # The program has already drawn from other seeds.
         raise SystemExit(1)
-    process.job_options = job.definition.options
-    strategy = _describe_strategy(job.definition.options, passed)
-    splits = bool(job.splits or job.definition.splits)
-    hosted.write_note("options", {"strategy": strategy, "split_batches": splits})
-    return strategy, splits
+    return job.definition.options
 
 
-def _describe_strategy(options: Mapping[str, Any], passed: Collection[str]) -> str | None:
-    """Return the text of the strategy that a job with these `options` has, without the defaults and the `passed`."""
-    name = options.get("strategy")
-    # It comes from another machine, and any other name could be the path of code to import.
-    if not (isinstance(name, str) and name in CATALOGUE):
-        return None
-    parsed = parse_strategy(name)
-    defaults = list_strategy_values(parsed.make(DEFAULT_RULE))
-    words = [name]
-    for option in sorted(parsed.capabilities.takes.keys() - {"offload", *passed}):
-        if options.get(option) not in (None, defaults.get(option)) and to_standard_name(option) not in passed:
-            words += to_option_arguments(to_standard_name(option), options[option])
-    return shlex.join(words)
+def _note_checked(hosted: HostedSite, request: StrategyRequest, out: object) -> None:
+    """Note for the report of a check where the loop would write, and which strategy its job would have."""
+    if isinstance(out, str | os.PathLike):
+        process.outputs.append(str(Path(out).resolve()))
+    parsed = parse_strategy(hosted.strategy or AUTO if request.is_default else request.strategy)
+    options = {**parsed.options, **{name: x for name, x in request.options.items() if x is not None}}
+    process.own_compress = str(options.get("compress", ""))
+    process.own_strategy = "" if request.is_default and not hosted.strategy else parsed.name
+    if parsed.name == AUTO and options.keys() & set(OF_LOCAL_STEPS):
+        process.own_strategy = "streaming-diloco"  # That is what auto runs with those options.
 
 
-def _check_ranks(module: object, options: Mapping[str, Any]) -> None:
+def _check_ranks(module: nn.Module, process_group: object) -> None:
     """Raise a `UsageError` if the command has several ranks that would each join as a site, with one token."""
     ranks = count_process_group_ranks() or count_torchrun_ranks() or count_mpi_ranks()
-    if ranks < 2 or options.get("process_group") is not None or not isinstance(module, nn.Module):
+    if ranks < 2 or process_group is not None:
         return
     if not (find_ddp_group(module) or any(map(is_dtensor, module.parameters()))):
         raise UsageError(

@@ -3,8 +3,9 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from anabranch.job.site_loop import LoopPlace, SiteLoop
 from anabranch.loop.site.place import DataPlace
-from anabranch.strategies.multisite.site_loop import LoopPlace, SiteLoop
+from anabranch.loop.site.precision import PrecisionWatch
 
 
 class UserSiteLoop(SiteLoop):
@@ -14,9 +15,12 @@ class UserSiteLoop(SiteLoop):
 
     Attributes:
         data: Its place in the job's data.
+        precision: The watch on its arithmetic, if the job's codec depends on that.
     """
 
-    def __init__(self, seed: int, *, has_common_end: bool, offers_state: bool) -> None:
+    def __init__(self, seed: int, *, has_common_end: bool, offers_state: bool, keeps_exact: bool) -> None:
+        self.keeps_exact = keeps_exact
+        self.precision: PrecisionWatch | None = None
         self.has_common_end = has_common_end
         self.offers_state = offers_state
         self.data = DataPlace()
@@ -36,6 +40,9 @@ class UserSiteLoop(SiteLoop):
 
     def is_normalized(self, parameter: int) -> bool:
         return self._is_normalized(parameter)
+
+    def is_half_precision(self) -> bool:
+        return self.precision is not None and self.precision.is_half
 
     def read_place(self, step: int) -> LoopPlace:
         return LoopPlace(*self.data.read(step))

@@ -117,6 +117,8 @@ class SiteStatus:
     """The number of the last pass that its loop has ended, and the step at that end. `Polling` -> `Polling`."""
     awaits: str | None = None
     """The field that it needs from another site before it continues. `Polling` -> `Polling`, `JobClient`."""
+    allows_auto: bool | None = None
+    """Whether its user lets a job that keeps exact steps change to `auto`. `Membership` -> `Membership`."""
     max_share: float | None = None
     """The largest part of a batch that it takes. `Membership` -> `Membership`."""
 

@@ -84,6 +84,10 @@ class GainMeter:
         own_seconds = commit.arrivals[self._site].step_seconds
         return bool(others) and predict_balanced_step(batch, others) < _CLEAR_LOSS * own_seconds
 
+    def silence(self) -> None:
+        """Give no warning from now on."""
+        self._has_warned = True
+
     def take_warning(self) -> str:
         """Return a warning, once, if the job has lately been slower than it would be with fewer sites, or else ""."""
         if self._has_warned or self._recent_seconds < _RECENT_SECONDS:

@@ -14,6 +14,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.sites.definition import (
+    KEEPS_EXACT,
     ORDER_SITE,
     SPLIT_BATCHES,
     JobDefinition,
@@ -210,10 +211,12 @@ def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[
             chosen = {"strategy": "allreduce", "compress": chosen.get("compress", "none")}
         elif chosen:
             chosen["strategy"] = "auto"
+        elif options.get(KEEPS_EXACT):
+            chosen = {"strategy": "allreduce"}
         options = {**options, **chosen}
     except UsageError:
         return {}
-    shown = {name: value for name, value in options.items() if name not in (ORDER_SITE, SPLIT_BATCHES)}
+    shown = {name: value for name, value in options.items() if name not in (KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES)}
     shown |= {SPLIT_BATCHES: True} if splits else {}
     return {to_standard_name(name): to_standard_value(name, value) for name, value in shown.items()}
 

@@ -19,7 +19,7 @@ from typing import Literal
 
 from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
-from anabranch.errors import CommunicationError, JobFinished, UsageError
+from anabranch.errors import CommunicationError, JobFinished, UsageError, flag
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import (
     NO_MEMORY,
@@ -257,7 +257,9 @@ class Admission:
                 f"{format_count(rounds, 'round')} after they last did, so another transfer would not help. Its steps "
                 "are not those of the other sites. Give all the same optimizer and clipping, call "
                 "replica.average_gradients() before any change of the gradients, and let only the optimizer change "
-                "the weights. If all that holds, test this machine's memory."
+                "the weights. If all that holds, test this machine's memory. Or let the job take local steps with "
+                f"{flag('strategy', 'auto')}, whose result is close to that of one machine. The job continues without "
+                "this site."
             )
 
     def withdraw(self) -> None:

@@ -16,13 +16,12 @@ class Attachment(NamedTuple):
 
     Attributes:
         tag: The tag of its messages.
-        make_message: Function that returns the tensor, given the site's weight in the mean. If it returns None, it
-            must do so at all sites.
+        make_message: Function that returns the tensor, given the site's weight in the mean.
         is_forwarded: Whether a newcomer that follows the round gets the messages too.
     """
 
     tag: int
-    make_message: Callable[[float], Tensor | None]
+    make_message: Callable[[float], Tensor]
     is_forwarded: bool = True
 
 
@@ -33,8 +32,7 @@ def start_attachments(
     rows = dict[str, Tensor]()
     requests = list[Request]()
     for name, attachment in attachments.items():
-        if (message := attachment.make_message(weight)) is None:
-            continue
+        message = attachment.make_message(weight)
         gatherings = mesh.map(partial(_start_gathering, message=message, tag=attachment.tag)) if mesh else []
         rows[name] = gatherings[0][0] if gatherings else message[None]
         requests += [request for _, request in gatherings]
@@ -43,7 +41,7 @@ def start_attachments(
 
 def forward_attachments(mean: Mean, attachments: Mapping[str, Attachment], rows: Mapping[str, Tensor]) -> Mean:
     """Return `mean` with the `rows` of those `attachments` that a newcomer needs."""
-    forwarded = {name: x for name, x in rows.items() if name in attachments and attachments[name].is_forwarded}
+    forwarded = {name: x for name, x in rows.items() if attachments[name].is_forwarded}
 
     def pack(slices: Sequence[slice]) -> Mapping[str, Tensor]:
         return {**mean.pack(slices), **forwarded}

@@ -28,6 +28,8 @@ from anabranch.utils.plain_values import register_default_values
 from anabranch.utils.type_hints import split_type
 
 AUTO = "auto"
+OF_LOCAL_STEPS = ("every", "fragments", "delay", "outer_learning_rate", "outer_momentum")
+"""The options of `auto` that rule out exact steps."""
 """The name under which sites choose the settings of `streaming-diloco` themselves."""
 SIGNED_RULE = Rule(learning_rate=0.001)
 FIELD_PREFIX = "strategy_"

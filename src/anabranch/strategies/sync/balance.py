@@ -24,7 +24,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.strategies.runtime.shard import StepMap
 from anabranch.strategies.runtime.task import Task
-from anabranch.strategies.sync.rate_factor import RateFactor
+from anabranch.strategies.sync.rate_factor import RateFactor, compute_norm
 from anabranch.types import Batch
 from anabranch.utils.shares import LEAST_GAIN, Parts, count_pieces, divide_by_speeds
 
@@ -133,8 +133,6 @@ class LoadBalancer:
         if not self._share:
             take_mean(update.mul_(weight))
             return
-        from anabranch.strategies.multisite.checksums import compute_norm  # It loads the package of sites.
-
         squares = torch.tensor([weight * compute_norm(update) ** 2], dtype=torch.float64)
         self._comm.allreduce(squares, "mean")
         take_mean(update.mul_(weight))

@@ -12,14 +12,13 @@ One worker with η = 1 and μ = 0 thus follows plain training at any delay. At t
 
 Lines 3 and 4 run as soon as the mean is needed for a checkpoint or a newcomer, and line 5 always at its step. The state
 is laid out like the whole model, whatever the fragments are, so all settings can change between two rounds.
-The sites of `auto` may begin with exact steps (`exact.py`), during which c shares the memory of w.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -32,6 +31,7 @@ from anabranch.errors import flag
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.runtime.evaluation_weights import overwriting
 from anabranch.strategies.runtime.roles import UPDATE_HALF_APPLIED, UPDATE_IN_FLIGHT, name_fragment
+from anabranch.strategies.runtime.sites import RoundMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.choice import Choice
 from anabranch.strategies.sync.fragments import Fragments, locate_blocks
@@ -42,27 +42,18 @@ from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 from anabranch.utils.zeros import is_zero
 
-if TYPE_CHECKING:
-    from anabranch.strategies.multisite.site_mean import SiteMean
-
-_MAX_LOG = 10_000  # entries of a site's membership log in memory, since each step may be a round
+MAX_LOG = 10_000
+"""The entries of a site's membership log in memory, if each step may be a round."""
 
 
 class Chooser:
-    """The source of the `choice` that is in force. Only a subclass ever changes it.
-
-    Attributes:
-        on_local_steps: Function that is called when exact steps end.
-    """
+    """The source of the `choice` that is in force. Only a subclass ever changes it."""
 
     is_fixed = True
+    has_common_end = False  # whether all workers know the last step, and send all weights there
 
     def __init__(self, choice: Choice) -> None:
         self.choice = choice
-        self.on_local_steps: Callable[[], None] = lambda: None
-
-    def begin(self, optimizer: FlatOptimizer) -> None:
-        """Take note of the inner `optimizer`, before the first step."""
 
     def end_round(self) -> None:
         """Take note of the round that has just ended."""
@@ -84,33 +75,84 @@ class CarryOptions(Protocol):
         """Whether the state of a model on a GPU is in host memory."""
 
 
+def count_weights(task: Task, comm: Communicator) -> int:
+    """Return the number of weights in the whole model, of which `task` may have a shard."""
+    blocks = locate_blocks(comm, task.objective.shapes() or [task.objective.weights.shape])
+    return sum(block.full_shape.numel() for block in blocks)
+
+
 def train_with_carry(task: Task, comm: Communicator, options: CarryOptions, chooser: Chooser) -> Iterator[Step]:
     """Train on this rank's shard, and merge the fragments of the weights in turn in the background."""
     w = task.objective.weights
-    if options.offload is True and w.is_cpu and comm.rank == 0:
-        notice(f"{flag('offload')} has no effect with this merge, because the model is not on a GPU.")
     comm.broadcast(w, root=0)
     task.keep("weights", w)
     optimizer = task.optimizer(options.rule, w)
-    chooser.begin(optimizer)
-    merge = _Merge(task, comm, options, chooser)
-
-    def settle() -> None:
-        merge.settle()
-        task.admit_sites()
-
-    @overwriting
-    def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
-        return merge.preview(ranks, w if overwrite else w.clone())
-
-    task.before_saving(settle)
-    task.evaluate_with(final_weights)
-    rounds = Rounds(task, optimizer, 1, merge.after_step, step_exactly=merge.step_exactly)
+    if task.sites:
+        task.sites.add_fragment(w)
+    steps = LocalSteps(task, comm, optimizer, options, chooser)
     for batches in task.epochs(comm, stepwise=True):
-        yield from rounds.epoch(batches)
-        if not task.sites:  # Those evaluate the common weights, for which nobody need wait.
-            settle()
-    merge.end()
+        yield from steps.epoch(batches)
+    steps.end()
+
+
+class LocalSteps:
+    """The steps of `optimizer` on a `task` that already keeps its weights, and their merges.
+
+    If they `follow_exact` steps, they start from the present weights, whatever the task's checkpoint has held.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        comm: Communicator,
+        optimizer: FlatOptimizer,
+        options: CarryOptions,
+        chooser: Chooser,
+        *,
+        follow_exact: bool = False,
+    ) -> None:
+        w = task.objective.weights
+        if options.offload is True and w.is_cpu and comm.rank == 0:
+            notice(f"{flag('offload')} has no effect with this merge, because the model is not on a GPU.")
+        merge = _Merge(task, comm, options, chooser)
+        if follow_exact:
+            merge.start_from_weights()
+        self._task = task
+        self._merge = merge
+        self._rounds = Rounds(task, optimizer, 1, merge.after_step)
+
+        @overwriting
+        def final_weights(ranks: Communicator, *, overwrite: bool = False) -> Tensor:
+            return merge.preview(ranks, w if overwrite else w.clone())
+
+        task.before_saving(self._settle)
+        task.evaluate_with(final_weights)
+
+    def epoch(self, batches: Iterator[Batch]) -> Iterator[Step]:
+        """Train on the remaining `batches` of an epoch."""
+        yield from self._rounds.epoch(batches)
+        if not self._task.sites:  # Those evaluate the common weights, for which nobody need wait.
+            self._settle()
+
+    def end(self) -> None:
+        """Give all workers the mean of their weights."""
+        self._merge.end()
+
+    def _settle(self) -> None:
+        self._merge.settle()
+        self._task.admit_sites()
+
+
+def describe_idle_merge(w: Tensor) -> dict[str, Tensor]:
+    """Return the state that `LocalSteps` would begin with at the weights `w`, apart from the residual."""
+    zeros = w.new_zeros(()).expand_as(w)
+    return {
+        name_fragment("global weights", 0): w,
+        name_fragment("pending update", 0): zeros,
+        name_fragment("update status", 0): torch.zeros(1, dtype=torch.uint8, device="cpu"),
+        "turn": torch.tensor([[_NO_TURN]], device="cpu"),
+        "momentum": zeros,
+    }
 
 
 class _Turn(NamedTuple):
@@ -119,6 +161,9 @@ class _Turn(NamedTuple):
     number: int
     fragments: int
     step: int
+
+
+_NO_TURN = _Turn(0, 1, 0)
 
 
 class _Merge:
@@ -133,8 +178,7 @@ class _Merge:
         self._is_weighted = options.weight_by_examples
         self._weight = compute_example_weight(task, comm) if self._is_weighted else 1.0
         self._has_peers = comm.size > 1 or bool(task.sites)
-        self._is_common_shared = False  # whether c has the memory of w
-        self._flight: tuple[BucketedMean | SiteMean, Tensor] | None = None
+        self._flight: tuple[BucketedMean | RoundMean, Tensor] | None = None
         blocks = locate_blocks(comm, task.objective.shapes() or [w.shape])
         self._total = sum(block.full_shape.numel() for block in blocks)
 
@@ -146,13 +190,9 @@ class _Merge:
         self._divide = divide
         self._create_state(offload=options.offload is True)
         if task.sites:
-            task.sites.exact.exchange.configure(
-                task.sites.add_fragment(w), self._residual, lambda: chooser.choice.compress
-            )
-            chooser.on_local_steps = self._separate_common
-            task.sites.membership.max_log = _MAX_LOG
+            task.sites.membership.max_log = MAX_LOG
         # Compiling a codec in a round would pass for a slow link.
-        if self._has_peers and (codec := make_codec("fp4" if chooser.choice.is_exact else chooser.choice.compress)):
+        if self._has_peers and (codec := make_codec(chooser.choice.compress)):
             prepare_codec(codec, self._residual)
         if int(self._status) == UPDATE_IN_FLIGHT:
             self._start_mean()
@@ -166,7 +206,7 @@ class _Merge:
         self._shift = copy_weights(w, offload=offload).zero_()  # d, and zero outside the pending fragment
         self._residual = w.new_zeros(len(w) * has_residual, device="cpu" if task.sites else w.device)
         self._status = torch.zeros(1, dtype=torch.uint8, device="cpu")
-        self._stored_turn = torch.tensor([[_Turn(0, 1, 0)]], device="cpu")
+        self._stored_turn = torch.tensor([[_NO_TURN]], device="cpu")
         task.keep(name_fragment("global weights", 0), self._common, copy_of=w, scope="replicated")
         task.keep(name_fragment("pending update", 0), self._shift, role="pending update")
         task.keep(name_fragment("residual", 0), self._residual, role="residual")
@@ -181,6 +221,11 @@ class _Merge:
             if not all(map(is_zero, task.restored_tensors("momentum").values())):
                 self._allocate_velocity()
 
+    def start_from_weights(self) -> None:
+        """Replace what a checkpoint from the time of exact steps has restored."""
+        self._common.copy_(self._w)
+        self._residual.zero_()  # A part of a gradient must not be added to the weights.
+
     def _allocate_velocity(self) -> None:
         if self._velocity.stride() == (0,):
             self._velocity = self._common.new_zeros(len(self._common))
@@ -194,25 +239,6 @@ class _Merge:
     def _part(self) -> slice:
         """The place of the last round's fragment in this rank's weights."""
         return self._divide(self._turn.fragments)[self._turn.number]
-
-    def step_exactly(self, batch: Batch) -> Step | None:
-        """Take a step with the mean gradient of the sites."""
-        from anabranch.strategies.multisite.exact import take_exact_step  # It loads the package `sites`.
-
-        assert self._task.sites is not None
-        step = take_exact_step(self._task, self._task.sites, batch)
-        if self._common.device != self._w.device:
-            self._common.copy_(self._w)
-        elif not self._is_common_shared:
-            self._common.set_(self._w)  # type: ignore[call-overload]
-            self._is_common_shared = True
-        self._chooser.end_round()
-        return step
-
-    def _separate_common(self) -> None:
-        if self._is_common_shared:
-            self._common.set_(self._w.clone())  # type: ignore[call-overload]
-            self._is_common_shared = False
 
     def after_step(self) -> None:
         """Receive the fragment that is due, and then send the next if it has its turn."""
@@ -233,9 +259,7 @@ class _Merge:
 
     def _is_next_round_last(self) -> bool:
         """Return whether all sites of `auto` are about to send all weights, which a fragment would only delay."""
-        task = self._task
-        may_omit = task.sites and task.sites.loop.has_common_end and not self._chooser.is_fixed
-        return bool(may_omit and task.steps == task.total_steps)
+        return self._chooser.has_common_end and self._task.steps == self._task.total_steps
 
     def _send(self, turn: _Turn) -> None:
         if self._task.sites and turn.fragments != self._turn.fragments:
@@ -254,7 +278,7 @@ class _Merge:
         part = self._part
         codec = make_codec(self._chooser.choice.compress) if self._has_peers else None
         message = self._shift[part] * self._weight
-        mean: BucketedMean | SiteMean
+        mean: BucketedMean | RoundMean
         if task.sites:
             number, fragments, _ = self._turn
             span = range(self._total * number // fragments, self._total * (number + 1) // fragments)
@@ -317,10 +341,6 @@ class _Merge:
 
     def end(self) -> None:
         """Give all workers the mean of their weights."""
-        if self._chooser.choice.is_exact:
-            self._separate_common()
-            self._common.copy_(self._w)
-            return
         self._receive()
         self._send(_Turn(0, 1, self._task.steps))
         self._common -= self._finish_mean()

@@ -17,7 +17,8 @@ AdamW. Two sites waste little up to a period of four steps, and more sites only 
 Such sites can instead average their gradients in every step. That wastes nothing, or little with four bits per value,
 but at most the last backward pass hides the round. They take the finest codec that it nearly hides. They begin
 that way, since only then do they all have one state of the optimizer. Only such steps give one site's result by
-construction, so they are kept even if they take a little longer than local ones.
+construction, so they are kept even if they take a little longer than local ones. A job that has named no strategy
+never leaves them, and takes no codec that is coarser than its own arithmetic.
 
 An outer momentum μ sums the updates of about 1 / (1 - μ) rounds. The published 0.9 suits many hundreds of long rounds.
 In a shorter run it keeps pushing in outdated directions, and with a short period it compounds the inner momentum. So
@@ -59,6 +60,7 @@ _MAX_RATES = {"muon": 1.7, "sgd": 1.3}
 _COUNTS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 40, 48, 64, 96, 128, 192, 256, 384, 512, 1024, 2048)
 _CODECS = ("fp4", "1bit")
 _EXACT_CODECS = (NONE, "bf16", "int8", "fp4")
+_HALF_CODECS = (NONE, "bf16", "int8")  # They are about as fine as the rounding of half precision.
 _EXACT_CODEC_LOSS = 0.015  # of the efficiency, with four bits per value on two to eight sites
 _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
@@ -163,6 +165,7 @@ class Conditions(NamedTuple):
         must_be_exact: Whether the optimizer cannot take local steps.
         has_different_data: Whether the sites split different data, on which local steps may pull apart.
         overlap_seconds: The time of sending that the backward pass of an exact step hides, or 0 if it hides none.
+        codecs: Those from which exact steps may choose, the finest first.
     """
 
     weights: int
@@ -181,6 +184,15 @@ class Conditions(NamedTuple):
     must_be_exact: bool = False
     has_different_data: bool = False
     overlap_seconds: float = 0.0
+    codecs: tuple[str, ...] = _EXACT_CODECS
+
+    def keeping_result(self, *, is_half: bool) -> "Conditions":
+        """Return these conditions for a job that must end as one machine would, on which it `is_half` precision."""
+        return self._replace(must_be_exact=True, codecs=_HALF_CODECS if is_half else (NONE,))
+
+    def for_auto(self, *, must_be_exact: bool) -> "Conditions":
+        """Return these conditions for a job whose user accepts a close result."""
+        return self._replace(must_be_exact=must_be_exact, codecs=_EXACT_CODECS)
 
 
 def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Choice:
@@ -205,7 +217,7 @@ def choose(conditions: Conditions, given: Mapping[str, Any] | None = None) -> Ch
 
 def list_exact(conditions: Conditions, given: Mapping[str, Any]) -> list[Choice]:
     """Return the settings for exact steps that the `conditions` and the `given` values allow, the most exact first."""
-    harmless = [name for name in _EXACT_CODECS if _is_harmless(name, conditions)]
+    harmless = [name for name in conditions.codecs if _is_harmless(name, conditions)]
     choices = [Choice(0, 1, 0, name) for name in ([given["compress"]] if "compress" in given else harmless)]
     if conditions.must_be_exact:
         return choices

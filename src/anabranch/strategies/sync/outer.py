@@ -31,6 +31,7 @@ from anabranch.strategies.sync.sending import Averager, check_not_model_parallel
 from anabranch.types import Step
 from anabranch.utils.fields import is_unset_switch, option
 from anabranch.utils.pieces import iter_slices
+from anabranch.utils.portable import allocate_on_host
 
 OFFLOAD_HELP = (
     "save memory by keeping the outer state in pinned host memory on a GPU, or with streaming-diloco on the CPU in "
@@ -168,8 +169,8 @@ def should_offload(option: int, weights: Sequence[Tensor], frozen_bytes: int = 0
 
 
 def copy_weights(w: Tensor, *, offload: bool) -> Tensor:
-    """Return a copy of `w`, with `offload` in pinned host memory if `w` is on a GPU."""
-    return torch.empty_like(w, device="cpu", pin_memory=True).copy_(w) if offload and w.is_cuda else w.clone()
+    """Return a copy of `w`, with `offload` in host memory if `w` is on a GPU."""
+    return allocate_on_host(w.shape, w.dtype, for_device=w.device).copy_(w) if offload and w.is_cuda else w.clone()
 
 
 def iter_on_device(common: Tensor, like: Tensor) -> Iterator[tuple[slice, Tensor]]:

@@ -14,9 +14,11 @@ A fixed 1 / √s would make a recipe without a warm-up diverge.
 import math
 
 import torch
+from torch import Tensor
 
 _MAX_FACTOR = 2.0
 _MEMORY = 0.7  # of the averages, after all weights have had a round
+_NORM_PIECE = 1 << 22  # Converting more elements at once would need much memory.
 
 
 class RateFactor:
@@ -41,3 +43,10 @@ class RateFactor:
         if not (of_mean > 0 and share > 0):
             return 1.0
         return max(1.0, min(float(of_sites / of_mean), 1 / math.sqrt(share), _MAX_FACTOR))
+
+
+def compute_norm(x: Tensor) -> float:
+    """Return the Euclidean norm of the flat tensor `x`. It is not finite if an element is not, or is huge."""
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    norms = [torch.linalg.vector_norm(piece, dtype=dtype) for piece in torch.split(x, _NORM_PIECE)]
+    return math.hypot(*torch.stack(norms).tolist())

@@ -25,7 +25,6 @@ class Rounds:
         balancer: Load balancer that assigns the examples, if the task's shard does not.
         is_selected: Function that returns whether this replica trains in the round with a given index.
         descend: Function that makes one local step, in place of the objective's `descend`.
-        step_exactly: Function that takes a whole step, for as long as the task's sites average their gradients.
     """
 
     task: Task
@@ -35,7 +34,6 @@ class Rounds:
     balancer: "LoadBalancer | None" = None
     is_selected: Callable[[int], bool] | None = None
     descend: Callable[[Batch], float] | None = None
-    step_exactly: Callable[[Batch], Step | None] | None = None
 
     @property
     def is_mid_round(self) -> bool:
@@ -53,12 +51,6 @@ class Rounds:
             number = task.steps // self.every if self.every else task.epoch
             if task.sites:
                 task.sites.catch_up()
-            if self.step_exactly and task.sites and task.sites.is_exact:
-                step = self.step_exactly(batch)
-                task.admit_sites()
-                if step:
-                    yield step
-                continue
             is_behind = task.sites and task.sites.steps.is_skipped(task.steps)
             if is_behind or (self.is_selected and not self.is_selected(number)):
                 task.skip()

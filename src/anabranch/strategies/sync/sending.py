@@ -31,12 +31,12 @@ from anabranch.strategies.parameter_server.vectors import (
     sort_factor_slices,
 )
 from anabranch.strategies.registry.declaration import Exchange
+from anabranch.strategies.runtime.sites import RoundMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
 
 if TYPE_CHECKING:
-    from anabranch.strategies.multisite.site_mean import SiteMean
     from anabranch.strategies.sync.balance import LoadBalancer
 
 
@@ -283,7 +283,7 @@ class Averager:
             self.weight = lambda: weight
         self._balancer, self.has_labels = balancer, True
         self.is_alone, self.comm, self._task, self._overlap = comm.size == 1 and not sites, comm, task, overlap
-        self._gradual: BucketedMean | LowRankMean | SiteMean | None = None
+        self._gradual: BucketedMean | LowRankMean | RoundMean | None = None
         self._step_size = torch.zeros(1, dtype=torch.float64)  # step size per unit of gradient; 0 until it is set
         objective, w = task.objective, task.objective.weights
         if sites:

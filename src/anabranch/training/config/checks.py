@@ -3,6 +3,7 @@
 from typing import Literal, get_args
 
 from anabranch.errors import UsageError, flag
+from anabranch.job.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.models.compiling import check_compiler
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
 from anabranch.models.parallel.plan import Cut
@@ -17,7 +18,6 @@ from anabranch.sites import (
     parse_relay_address,
 )
 from anabranch.strategies import Strategy
-from anabranch.strategies.multisite.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.strategies.registry.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.registry.declaration import Capabilities, capabilities_of
 from anabranch.training.config.model import ModelDescription
@@ -104,11 +104,7 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     _check_muon(config)
     _check_compile(config)
     if config.parallel.join is not None:
-        describe_strategy(
-            with_period(strategy, 1) if config.model.description.kind == "dbn" else strategy,
-            "join",
-            config.parallel.join,
-        )
+        describe_strategy(with_period(strategy, 1) if config.model.description.kind == "dbn" else strategy, "join")
     if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
         _check_fsdp(config)
         _check_runs_on_shards(config, strategy)

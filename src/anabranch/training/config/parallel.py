@@ -227,6 +227,8 @@ class _Processes:
     """Let the sites or workers divide each batch by their speeds, instead of adding one each.
     The first site's batch is the job's. At a later site, --batch-size only limits what it computes at once.
     Default: on for a job with auto or without a strategy, unless its first site has a name like 1/2."""
+    keeps_exact: tyro.conf.Suppress[bool | None] = option(None, resumable=True)
+    """Whether such a job has named no strategy, so that its `auto` keeps exact steps until the user consents."""
     order_site: tyro.conf.Suppress[str | None] = None
     """In a job that splits its batches, the first site, whose order of the data all sites use."""
     microbatch_size: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)

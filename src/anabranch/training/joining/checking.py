@@ -9,8 +9,8 @@ import re
 from collections.abc import Mapping
 
 from anabranch.errors import UsageError
+from anabranch.job.shared_settings import list_site_strategies
 from anabranch.sites import LOCAL, Scalar, make_definition_error
-from anabranch.strategies.multisite.shared_settings import list_site_strategies
 from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.kinds import HOLDOUT_OPTIONS, PUBLISHED_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.model import ModelDescription

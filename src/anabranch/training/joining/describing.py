@@ -11,6 +11,9 @@ import torch
 
 from anabranch.data import Preparation
 from anabranch.errors import flag
+from anabranch.job.checksums import project_values
+from anabranch.job.joint_stopping import may_stop_early
+from anabranch.job.shared_settings import list_strategy_values
 from anabranch.models.pretrained import PretrainedTokenizer
 from anabranch.sites import (
     LOCAL,
@@ -21,9 +24,6 @@ from anabranch.sites import (
     hash_text,
     shorten,
 )
-from anabranch.strategies.multisite.checksums import project_values
-from anabranch.strategies.multisite.joint_stopping import may_stop_early
-from anabranch.strategies.multisite.shared_settings import list_strategy_values
 from anabranch.training.config.kinds import (
     BATCH_OPTIONS,
     HOLDOUT_OPTIONS,

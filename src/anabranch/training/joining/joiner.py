@@ -14,6 +14,7 @@ from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import CheckpointError, DataError, UsageError, flag
 from anabranch.models.pretrained import check_folder
 from anabranch.sites import (
+    KEEPS_EXACT,
     ORDER_SITE,
     SPLIT_BATCHES,
     DefinedJob,
@@ -60,7 +61,7 @@ from anabranch.training.joining.describing import (
 )
 from anabranch.training.joining.splitting import (
     adopt_changed_batch,
-    choose_splitting,
+    choose_job_options,
     list_batch_options,
 )
 from anabranch.training.resume import describe_fresh_start, is_missing_path
@@ -70,7 +71,7 @@ from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_replicas"
-_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES)
+_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES, KEEPS_EXACT)
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -166,7 +167,7 @@ class Joiner:
             return self._adopt(config, job)
         # Sites that start together read their data at the same time, and a mistake needs no coordinator to be found.
         try:
-            run = self._resolve(config, choose_splitting(config))
+            run = self._resolve(config, choose_job_options(config))
         except (UsageError, DataError):
             if lobby.has_predecessor() and (job := lobby.wait_for_turn()):
                 return self._adopt(config, job)
@@ -182,7 +183,7 @@ class Joiner:
             notice("The preparation of the data is too large to publish, so other sites must arrive at the same one.")
         if preparation and "table" in preparation:  # This site reads its table as the others will.
             with hiding_status():
-                return self._resolve(config, choose_splitting(config), preparation)
+                return self._resolve(config, choose_job_options(config), preparation)
         return run
 
     def _adopt(self, config: Config, job: DefinedJob) -> ResolvedRun:
@@ -192,7 +193,7 @@ class Joiner:
         options = read_job_options(job.definition) | list_batch_options(job.definition, self.given)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
-        compared = set(self.given) - {ORDER_SITE}
+        compared = set(self.given) - {ORDER_SITE, KEEPS_EXACT}
         limit = {}
         if splits and "batch_size" in compared:
             compared.remove("batch_size")
@@ -219,6 +220,10 @@ class Joiner:
         preparation = None if differences else job.definition.preparation
         news = {name: x for name, x in adopted.items() if name in job.definition.options and name not in _UNSHOWN}
         news = {name: x for name, x in news.items() if not is_neutral_option(name, x, options.get("optimizer"))}
+        if options[KEEPS_EXACT]:
+            news.pop("strategy", None)
+            if "strategy" in self.given:
+                log_wrapped("The job has named no strategy, so this site also keeps exact steps.")
         _report_adoption({name: x for name, x in news.items() if name not in self.given or x != config[name]})
         run = self._resolve(config, adopted, preparation)
         if effects := compare_properties(describe_properties(run), job.definition.properties):
@@ -272,6 +277,9 @@ class Joiner:
         if job and stored.parallel.split_batches and (follows_plan or job.is_running):
             adopted |= adopt_changed_batch(job.definition, site_config, stored)
         _report_adoption(adopted)
+        if stored.parallel.keeps_exact:  # Only the user of the first site can consent to auto.
+            consents = "strategy" in self.given and stored.parallel.order_site == stored.parallel.site
+            adopted[KEEPS_EXACT] = None if consents else True
         return self._resolve(config, adopted, has_new_plan=has_own_plan or follows_plan)
 
     def _order_rollback(self, config: Config, folder: RunDirectory, lobby: Lobby, own: Position, history: str) -> bool:

@@ -3,14 +3,15 @@
 from collections.abc import Collection
 from typing import Any
 
-from anabranch.sites import ORDER_SITE, SPLIT_BATCHES, JobDefinition
-from anabranch.strategies.registry.declaration import AUTO
+from anabranch.sites import KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES, JobDefinition
+from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
 from anabranch.training.config.checks import find_split_conflict
 from anabranch.training.config.kinds import BATCH_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.resolution import with_site_strategy
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.checking import check_options
+from anabranch.utils.fields import DefaultStr
 from anabranch.utils.formatting import format_count
 
 ADDING = "Each site adds a batch of its own to every step"
@@ -21,17 +22,20 @@ def describe_splitting(batch: int) -> str:
     return f"The sites split each batch of {format_count(batch, 'example')} by their speeds."
 
 
-def choose_splitting(config: Config) -> dict[str, Any]:
+def choose_job_options(config: Config) -> dict[str, Any]:
     """Return the options on the use of the batch for a new job whose first site has that `config`."""
     parallel = with_site_strategy(config).parallel
-    if parallel.split_batches:
-        return {}
-    # A name that selects a part of the data, and weights by examples, suit sites with different data.
-    has_own_data = parse_site_part(parallel.site or "") or config["weight_by_examples"]
-    is_left_to_us = parallel.split_batches is None and parallel.strategy == AUTO
-    if is_left_to_us and not (has_own_data or find_split_conflict(config)):
-        return {SPLIT_BATCHES: True, ORDER_SITE: parallel.site}
-    return {ORDER_SITE: None}  # The options may come from the file of another run, with that one's site.
+    splits = parallel.split_batches
+    if splits is None and parallel.strategy == AUTO:
+        # A name that selects a part of the data, and weights by examples, suit sites with different data.
+        has_own_data = parse_site_part(parallel.site or "") or config["weight_by_examples"]
+        splits = not (has_own_data or find_split_conflict(config))
+    if not splits:  # The options may come from the file of another run, with that one's site.
+        return {ORDER_SITE: None, KEEPS_EXACT: None}
+    is_default = isinstance(config.parallel.strategy, DefaultStr) or config.parallel.keeps_exact
+    has_local_options = any(config[name] is not None for name in OF_LOCAL_STEPS)
+    keeps_exact = bool(is_default) and parallel.strategy == AUTO and not has_local_options
+    return {SPLIT_BATCHES: True, ORDER_SITE: parallel.order_site or parallel.site, KEEPS_EXACT: keeps_exact or None}
 
 
 def list_batch_options(job: JobDefinition, given: Collection[str]) -> dict[str, Any]:

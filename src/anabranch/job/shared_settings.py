@@ -8,10 +8,10 @@ import torch
 
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import UsageError, flag
+from anabranch.job.model_meaning import is_divided_by_rows, list_parameters
+from anabranch.job.site_statistics import list_statistics
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Scalar
-from anabranch.strategies.multisite.model_meaning import is_divided_by_rows, list_parameters
-from anabranch.strategies.multisite.site_statistics import list_statistics
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.utils.fields import find_unset_switches

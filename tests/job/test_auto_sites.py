@@ -13,9 +13,9 @@ from site_threads import Coordinator, RelayCoordinator, flatten, make_model, sta
 from time_limits import scale_timeout
 
 import anabranch
+from anabranch.job import site_mean, tuner
 from anabranch.loop.arguments import DEFAULT_STRATEGY
 from anabranch.sites.protocol import exchange
-from anabranch.strategies.multisite import site_mean, tuner
 from anabranch.strategies.sync import carry
 from anabranch.strategies.sync.choice import Choice
 
@@ -40,7 +40,7 @@ def train_two(coordinator, strategy, **options):
 
 
 def test_round_in_every_step_follows_the_formulas(coordinator, monkeypatch):
-    monkeypatch.setattr(carry, "_MAX_LOG", 5)
+    monkeypatch.setattr(carry, "MAX_LOG", 5)
     first, _ = train_two(coordinator, "streaming-diloco --carry --compress none --outer-learning-rate 1.2", every=1)
     models = [make_model(), make_model()]
     common, sent = flatten(models[0]), None

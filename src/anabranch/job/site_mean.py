@@ -11,8 +11,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, Codec
 from anabranch.comm.compression.pair_mean import make_prompt_mean
-from anabranch.sites import Mean, Membership, Mesh, Round, RoundFunction, Route
-from anabranch.strategies.multisite.mean_parts import (
+from anabranch.job.mean_parts import (
     MeanPart,
     RoundMean,
     Staged,
@@ -21,6 +20,7 @@ from anabranch.strategies.multisite.mean_parts import (
     make_mean,
     weigh_slices,
 )
+from anabranch.sites import Mean, Membership, Mesh, Round, RoundFunction, Route
 
 
 class RoundRunner(Protocol):

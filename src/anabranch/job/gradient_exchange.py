@@ -10,10 +10,9 @@ from torch import Tensor
 
 from anabranch.comm.compression import NONE, make_codec
 from anabranch.comm.compression.streamed_mean import StreamedMean
-from anabranch.sites import Arrival, Mean, Membership, Mesh, Replay, RoundFunction, Route
-from anabranch.strategies.multisite.checksums import Sums, compute_sums, has_kernel, summarize
-from anabranch.strategies.multisite.early_gradient import EarlyGradient
-from anabranch.strategies.multisite.mean_parts import (
+from anabranch.job.checksums import Sums, compute_sums, has_kernel, summarize
+from anabranch.job.early_gradient import EarlyGradient
+from anabranch.job.mean_parts import (
     MeanPart,
     RoundMean,
     Staged,
@@ -23,6 +22,8 @@ from anabranch.strategies.multisite.mean_parts import (
     make_mean,
     weigh_slices,
 )
+from anabranch.sites import Arrival, Mean, Membership, Mesh, Replay, RoundFunction, Route
+from anabranch.utils.portable import allocate_on_host
 
 
 class SealedGradient(NamedTuple):
@@ -47,33 +48,25 @@ class _Buffers(NamedTuple):
 
 
 class GradientExchange:
-    """The owner of the exchanges of all exact steps of the site with that `membership`.
+    """The exchanges of the site with that `membership`, for gradients of that `span` of the unsharded weights.
 
     A step calls `begin_early` if it can, then `seal`, and after the commit `store`. Until then, its gradient and the
     codec's residual are unchanged.
 
-    Attributes:
-        span: The range of the gradient in the unsharded weights.
-        may_send_early: Whether buckets may leave during the backward pass. `auto` measures its link without that.
+    `get_compress` names the codec of the next step. Its `residual` [P] is in host memory. Each step gives that tensor
+    other memory, so keep no view of it.
     """
 
-    def __init__(self, membership: Membership) -> None:
-        self.may_send_early = True
+    def __init__(self, membership: Membership, span: range, residual: Tensor, get_compress: Callable[[], str]) -> None:
         self._membership = membership
+        self._span = span
+        self._residual = residual
+        self._get_compress = get_compress
         self._buffers: _Buffers | None = None
         self._early: EarlyGradient | None = None
         self._stream: torch.cuda.Stream | None = None
+        self._lacks_pinned_memory = False  # The gradient then leaves at the step.
         self._restore: Callable[[], None] | None = None
-        self.configure(range(0), torch.empty(0, device="cpu"), lambda: NONE)
-
-    def configure(self, span: range, residual: Tensor, get_compress: Callable[[], str]) -> None:
-        """Exchange gradients of that unsharded `span`, with the codec that `get_compress` names for the next step.
-
-        Its `residual` [P] is in host memory. Each step gives that tensor other memory, so keep no view of it.
-        """
-        self.span = span
-        self._residual = residual
-        self._get_compress = get_compress
 
     def release(self) -> None:
         """Give up the present step and free the buffers, because the site's state or its kind of steps changes."""
@@ -92,13 +85,19 @@ class GradientExchange:
 
         `arrival` is that of `Membership.prepare_early`, and `scale` that of `EarlyGradient`.
         """
-        exchange = self._membership.prepare_early(arrival) if self.may_send_early and not self._early else None
+        if self._early or self._lacks_pinned_memory:
+            return None
+        exchange = self._membership.prepare_early(arrival)
         if exchange is None or exchange.mesh.layout:
             return None
         if device.type == "cuda" and self._stream is None:
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         buffers = self._find_buffers(exchange.mesh, self._get_compress())
         [mean] = exchange.mesh.map(lambda route: self._find_mean(buffers, route, [slice(0, len(like))], like.dtype))
+        if self._stream and not mean.values.is_pinned():  # Each copy would hold the backward pass up.
+            self._lacks_pinned_memory = True
+            self._stream = None
+            return None
         self._early = EarlyGradient(exchange, mean, self._residual, scale, self._stream)
         return self._early
 
@@ -122,7 +121,7 @@ class GradientExchange:
         if not outcome:
             return
         codec = make_codec(self._get_compress())
-        mean = RoundMean(outcome, sealed.staged, self.span, codec, self._membership.processes)
+        mean = RoundMean(outcome, sealed.staged, self._span, codec, self._membership.processes)
 
         def store_mean() -> None:
             mean.store(weight)
@@ -158,7 +157,7 @@ class GradientExchange:
         return [compress_alone(slices, values, self._residual, codec) if codec else MeanPart(slices, values)]
 
     def _average_route(self, buffers: _Buffers, x: Tensor, weight: float, route: Route) -> MeanPart:
-        slices = route.locate(self.span, len(x))
+        slices = route.locate(self._span, len(x))
         bounds = list(pairwise(accumulate((each.stop - each.start for each in slices), initial=0)))
         if not (bounds and bounds[-1][1]):
             return MeanPart(slices, x[:0], x[:0])
@@ -182,7 +181,7 @@ class GradientExchange:
         for part in parts:
             messages = {start: (count, message.clone()) for start, (count, message) in part.messages.items()}
             copies.append(MeanPart(part.slices, part.values if messages else part.values.clone(), None, messages))
-        return make_mean(copies, self.span, length)
+        return make_mean(copies, self._span, length)
 
     # The buffers.
 
@@ -201,7 +200,7 @@ class GradientExchange:
         if mean is None or (self._stream and not mean.values.is_pinned()):
             length = sum(stop - start for start, stop in key)
             if self._stream:
-                values = torch.empty(length, dtype=dtype, device="cpu", pin_memory=True)
+                values = allocate_on_host([length], dtype, for_device=self._stream.device)
             else:
                 values = allocate_flat(length, dtype)
             mean = StreamedMean(route.link, values, make_codec(buffers.compress), is_pair=buffers.is_pair)

@@ -9,7 +9,6 @@ from torch import Tensor
 
 from anabranch.comm.base import SizedTag
 from anabranch.sites import Attachment, SiteProcesses
-from anabranch.types import Batch, Step
 
 _TAG = SizedTag(114)
 _NAME = "notes"
@@ -50,18 +49,12 @@ class Stepper(Protocol):
     """The source of a site's gradients, and its optimizer.
 
     Attributes:
-        suits_exact: Whether `auto` may take exact steps.
+        suits_auto: Whether `auto` may take exact steps.
         needs_exact: Whether it must.
     """
 
-    suits_exact: bool
+    suits_auto: bool
     needs_exact: bool
-
-    def compute(self, batch: Batch) -> Contribution:
-        """Return the site's contribution to the step on `batch`."""
-
-    def apply(self, batch: Batch, mean: Tensor | None, notes: StepNotes) -> Step | None:
-        """Take the step with the `mean` gradient, or without one let it pass. Return it if the site has trained."""
 
     def export_optimizer(self) -> Mapping[str, Tensor]:
         """Return the optimizer's state for a newcomer, as `optim/sharing.py` describes."""

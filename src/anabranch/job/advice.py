@@ -1,11 +1,11 @@
-"""The advice that `auto` gives if fewer sites would reach the same loss sooner, by the rule in `sync/choice.py`."""
+"""The advice if fewer sites or `auto` would reach the same loss sooner, by the rule in `sync/choice.py`."""
 
 import math
 import statistics
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from anabranch.sites import Arrival, get_name, get_size
+from anabranch.sites import Arrival, fit_costs, get_name, get_size
 from anabranch.strategies.sync.choice import (
     Choice,
     Conditions,
@@ -23,6 +23,9 @@ _COUNTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)  # The rule cannot tell clo
 _CLEAR_GAIN = 1.3  # On the paced benchmark, the rule favors four sites over eight by a quarter too much.
 _NEARLY_BEST = 1.05
 _LASTING_SECONDS = 30.0
+_LITTLE_GAIN = 0.5  # of the gain that the sites would have if their rounds were free
+_WORTHWHILE = 1.1
+_LASTING_ROUNDS = 5
 
 
 class Surplus(NamedTuple):
@@ -116,6 +119,67 @@ class SurplusWatch:
             return ""
         self._has_advised = True
         return self._surplus.describe(choice)
+
+
+class SlowLink(NamedTuple):
+    """The `text` on exact steps that gain little, and whether `auto` `helps`."""
+
+    text: str
+    helps: bool
+
+
+def explain_slow_link(
+    conditions: Conditions, auto: Conditions, choice: Choice, arrivals: Mapping[str, Arrival], given: Mapping[str, Any]
+) -> SlowLink | None:
+    """Return the advice if the rounds of the exact `choice` cost the sites with these `arrivals` most of their gain.
+
+    `auto` has the `conditions` of the same job with that strategy.
+    """
+    costs = fit_costs(arrivals)
+    if len(costs) < 2 or conditions.step_seconds <= 0:
+        return None
+    batch = sum(each.batch for each in arrivals.values())
+    alone = min(cost.predict(batch) for cost in costs.values())
+    free = alone / conditions.step_seconds
+    exact = alone / predict_step_seconds(conditions, choice)
+    if exact - 1 >= _LITTLE_GAIN * max(0.0, free - 1):
+        return None
+    faster = max(exact, alone / _predict_equal_step(auto, choose(auto, given)))
+    text = (
+        f"With exact steps, these {len(arrivals)} sites are {exact:.2f} times as fast as one machine, since each step "
+        f"of {conditions.step_seconds:.2g} s needs {alone / exact - conditions.step_seconds:.2g} s more for its round."
+    )
+    if faster < _WORTHWHILE * max(1.0, exact):
+        return SlowLink(
+            f"{text} --strategy auto would give {faster:.2f}, so it does not help. A larger batch would gain more.",
+            helps=False,
+        )
+    return SlowLink(f"{text} --strategy auto would give {faster:.2f}, with a close result instead.", helps=True)
+
+
+class SlowLinkWatch:
+    """The observer of a job that keeps exact steps, and has the `given` options."""
+
+    def __init__(self, given: Mapping[str, Any]) -> None:
+        self._given = given
+        self._has_advised = False
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget the rounds of other sites."""
+        self._rounds = 0
+
+    def advise(
+        self, conditions: Conditions, auto: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]
+    ) -> SlowLink | None:
+        """Take a round after the link has been measured. Return the result of `explain_slow_link` once in a job."""
+        self._rounds += 1
+        # The sites need some rounds to settle their shares, and to show what the backward pass hides.
+        if self._has_advised or self._rounds % _LASTING_ROUNDS:
+            return None
+        advice = explain_slow_link(conditions, auto, choice, arrivals, self._given)
+        self._has_advised = advice is not None
+        return advice
 
 
 def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[str, Arrival]) -> str:

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.compression.streamed_mean import StreamedMean
+from anabranch.job.checksums import Sums, has_kernel, summarize
+from anabranch.job.mean_parts import MeanPart
 from anabranch.sites import EarlyExchange, LinkError
-from anabranch.strategies.multisite.checksums import Sums, has_kernel, summarize
-from anabranch.strategies.multisite.mean_parts import MeanPart
 
 _CHECK_SECONDS = 0.1
 _PIECE = 1 << 20  # A GPU converts that many elements at once when it copies them to the host.

@@ -1,8 +1,8 @@
 """Training across sites that may fail and join: the connection between a `Task` and a `Membership`.
 
-Each site runs its strategy as a single worker. Only the mean of the updates involves the others, and it changes
-nothing until its round is committed. So a strategy needs no code for failures. A newcomer starts the strategy from the
-tensors that a member's strategy has declared as replicated.
+It proposes and commits the rounds of exact and of local steps. For the latter, each site runs its strategy as a single
+worker. Only the mean of the updates involves the others, and it changes nothing until its round is committed. So a
+strategy needs no code for failures. A newcomer starts from the tensors that a member has declared as replicated.
 """
 
 import math
@@ -19,7 +19,19 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.errors import DivergedError
-from anabranch.models import extra_state
+from anabranch.job.checksums import Sums, compute_sums, sum_weights
+from anabranch.job.closing import Closing
+from anabranch.job.common_weights import CommonWeights
+from anabranch.job.embedding_rows import EmbeddingRows
+from anabranch.job.handover import Handover
+from anabranch.job.interruption import Interruption
+from anabranch.job.job_steps import JobSteps, Work
+from anabranch.job.joint_stopping import JointStopping, get_criterion
+from anabranch.job.round_work import RoundWork
+from anabranch.job.site_loop import SiteLoop, StepOwner
+from anabranch.job.site_mean import SiteMean
+from anabranch.job.site_state import SiteState
+from anabranch.job.site_statistics import SiteStatistics
 from anabranch.sites import (
     CLOSING,
     ENDING,
@@ -30,7 +42,6 @@ from anabranch.sites import (
     Layout,
     Mean,
     Membership,
-    Mesh,
     Position,
     Proposal,
     Rejoined,
@@ -39,33 +50,14 @@ from anabranch.sites import (
     SiteProcesses,
     State,
     find_place,
-    hash_text,
 )
-from anabranch.strategies.multisite.checksums import Sums, compute_norm, compute_sums, sample_weights, sum_weights
-from anabranch.strategies.multisite.closing import Closing
-from anabranch.strategies.multisite.contribution import Stepper
-from anabranch.strategies.multisite.embedding_rows import EmbeddingRows
-from anabranch.strategies.multisite.exact_state import ExactState, list_per_weight
-from anabranch.strategies.multisite.interruption import Interruption
-from anabranch.strategies.multisite.job_steps import JobSteps, Work
-from anabranch.strategies.multisite.joint_stopping import JointStopping, get_criterion
-from anabranch.strategies.multisite.last_bits import Correction, apply_corrections, exchange_corrections
-from anabranch.strategies.multisite.round_work import RoundWork
-from anabranch.strategies.multisite.site_loop import SiteChooser, SiteLoop
-from anabranch.strategies.multisite.site_mean import SiteMean
-from anabranch.strategies.multisite.site_state import SiteState
-from anabranch.strategies.multisite.site_statistics import SiteStatistics
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
-from anabranch.strategies.sync.rate_factor import RateFactor
+from anabranch.strategies.sync.rate_factor import RateFactor, compute_norm
 from anabranch.utils.portable import wait_for
-from anabranch.utils.status import announce
 
-_REFRESH = "refresh"
-_MODULE = "module state."
-_LOOP = "loop state"
 _MAX_LEFT_OUT = 3
 _MAX_TOTAL = 1e100
 _MAX_STATE_SIZES = 8  # The largest state is the weights and a user's outer optimizer.
@@ -84,7 +76,8 @@ class ElasticGroup:
         examples: This site's number of training examples, for `weight_by_examples`.
 
     Attributes:
-        exact: The state for exact steps.
+        shapes: Those of the task's parameters, before any sharding.
+        work: The meter of the processor time of the task's rounds.
         workers: The number of sites with which the job began, on which a strategy's constants may depend.
         learning_rate: A rate that all sites need alike. A round replaces it with that of a site that skipped least.
         rate_factor: The factor on the inner learning rate, which makes up for the site's smaller part of the batch.
@@ -109,9 +102,8 @@ class ElasticGroup:
         self.learning_rate = 0.0
         self.rate_factor = 1.0
         self.loop = loop
-        self.exact = ExactState(membership, steps)
         self._awaits_load = loop.offers_state
-        self._chooser: SiteChooser | None = None
+        self._owner: StepOwner | None = None
         self._data = (0, 0)  # the size and the checksum that `describe_data` has named
         self.state = state
         self._module = state.module
@@ -119,15 +111,13 @@ class ElasticGroup:
         self.statistics = SiteStatistics(self._module)
         membership.activity.find_activity = self._find_activity
         self.closing = Closing(membership, state, self.statistics)
-        undo.callback(self.exact.exchange.release)
+        undo.callback(self.follow_owner, None)
         self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
         self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._is_ending = False
         self._has_new_round = False
-        self._has_reported_refresh = False
         self._left_out = 0  # rounds in a row
-        self._expected_sample: tuple[Position | None, list[float]] = (None, [])
 
     def attach(
         self,
@@ -136,7 +126,6 @@ class ElasticGroup:
         shapes: Sequence[torch.Size],
         hooks: Hooks,
         base: str | Tensor | None = None,
-        stepper: Stepper | None = None,
         embeddings: Sequence[int] = (),
     ) -> None:
         """Make `task` train with the other sites. If it was restored, the site now holds that state.
@@ -144,10 +133,11 @@ class ElasticGroup:
         `roles` are those that its strategy will declare for the saved tensors. `shapes` are those of the parameters in
         the flat weights, before any sharding. `hooks` save the state while the site waits.
         `base` is the trained model from which the state began: its hash, or its flat weights. Default: as before.
-        A user's loop has its own `stepper` for exact steps. `embeddings` are the indices of their `shapes`.
+        `embeddings` are the indices of their `shapes`.
         """
         self._task = task
-        self._chooser = None
+        self.shapes = shapes
+        self.follow_owner(None)
         self._in_flight: Future[Any] | None = None
         self._position_before_step: Tensor | None = None  # from the round of an exact step until its update
         self._is_ending = False
@@ -158,7 +148,6 @@ class ElasticGroup:
         if self.joint:
             self.joint.restore(task)
         self._has_new_round = False
-        self._expected_sample = (None, [])
         self.statistics.forget()
         self._roles = roles
         self.interruption = Interruption(task, roles)
@@ -166,7 +155,7 @@ class ElasticGroup:
         self._gpu = next((x.device for x in (task.objective.weights, *self._module.parameters()) if not x.is_cpu), None)
         share = task.shard.share
         self.steps.begin_task(task.steps, self.loop.place.offset, share, is_queued=self._gpu is not None)
-        self._work = RoundWork(lambda: self.membership.background_seconds)
+        self.work = RoundWork(lambda: self.membership.background_seconds)
         self._factor = RateFactor()
         if share:
             task.keep("rate factor", self._factor.state, scope="replicated")
@@ -175,14 +164,15 @@ class ElasticGroup:
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
         self._rows = EmbeddingRows(self.membership, layout, shapes, embeddings if share and not is_unknown else ())
-        self.exact.begin_task(stepper, len(shapes), self._holders_of_buffers)
+        self._common = CommonWeights(self.membership, task.registered, roles, self._layout)
+        self._handover = Handover(self.membership, task, roles, self.state, self.loop, self._layout, self._spans)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
         weight_bytes = len(layout.whole) * task.objective.weights.itemsize + self.loop.place.spare_bytes
         own_bytes = _MAX_STATE_SIZES * max(weight_bytes, task.objective.weights.nbytes) + self.state.max_bytes
         position = Position(*self._position.flatten().tolist())
         if isinstance(base, Tensor):
-            base = self._identify_weights([base])
+            base = self._common.identify([base])
         self.membership.attach_state(
             position,
             self._layout,
@@ -199,12 +189,14 @@ class ElasticGroup:
 
     @property
     def choice(self) -> str:
-        """The settings that `auto` has in force, as JSON, or ""."""
-        return self._chooser.text if self._chooser else ""
+        """The settings that the job has in force, as JSON, or ""."""
+        return self._owner.choice if self._owner else ""
 
-    def follow_chooser(self, chooser: SiteChooser) -> None:
-        """Let the rounds of the present task carry the proposals of `chooser`."""
-        self._chooser = chooser
+    def follow_owner(self, owner: StepOwner | None) -> None:
+        """Close any earlier owner of the steps. The rounds now carry the proposals of this one."""
+        if self._owner:
+            self._owner.close()
+        self._owner = owner
 
     def describe_data(self, size: int, checksum: int) -> None:
         """Let the site count by the `size` of its data, if the job splits its batches and another's `checksum` differs.
@@ -248,7 +240,7 @@ class ElasticGroup:
     @contextmanager
     def synchronizing(self) -> Iterator[None]:
         """Wrap the call with which the strategy ends a step."""
-        with self.interruption.synchronizing(), self._work.counting():
+        with self.interruption.synchronizing(), self.work.counting():
             yield
 
     def catch_up(self) -> None:
@@ -269,8 +261,8 @@ class ElasticGroup:
         must_wait = may_stop or self.interruption.must_repeat
         has_new_round = self._has_new_round
         self._has_new_round = has_new_round and must_wait
-        if has_new_round and self._expected_sample[0] != self.membership.position:
-            self._note_common()
+        if has_new_round and not self._common.is_noted:
+            self._common.sample()
         if has_new_round and not (self._is_ending or is_last_step or must_wait):
             self.membership.admit(self._export)
 
@@ -291,11 +283,11 @@ class ElasticGroup:
 
     def close(self) -> None:
         """Close the job together with the others, so that all have the same module."""
-        fragments = self._roles.list_global_weights(self._task.registered)
+        fragments = self._common.fragments
         arrival = Arrival(self.steps.to_job_step(self._task.steps), CLOSING, 1, task=self.loop.place.number)
-        sums = self._add_over_shards(*sum_weights(fragments, self._layout), is_by_position=True)
+        sums = self._common.add_over_shards(*sum_weights(fragments, self._layout), is_by_position=True)
         weights = self._task.objective.weights
-        self.closing.close(arrival, sums, weights, fragments, self._spans, self._holders_of_buffers)
+        self.closing.close(arrival, sums, weights, fragments, self._spans, self.holders_of_buffers)
 
     def make_mean(self, like: Tensor, codec: Codec | None, *, weight_by_examples: bool) -> SiteMean:
         """Return the mean over the sites for updates such as `like`. Call it for the fragments in order. Collective."""
@@ -304,18 +296,12 @@ class ElasticGroup:
     def add_fragment(self, like: Tensor) -> range:
         """Return the unsharded range of the next fragment of the global weights, which is like `like`. Collective."""
         start = self._spans[-1].stop if self._spans else 0
-        [length] = self._add_over_shards(len(like))
+        [length] = self._common.add_over_shards(len(like))
         self._spans.append(range(start, start + round(length)))
         return self._spans[-1]
 
     def make_prompt_mean(
-        self,
-        like: Tensor,
-        span: range,
-        codec: Codec | None,
-        *,
-        weight_by_examples: bool,
-        residual: Tensor | None = None,
+        self, like: Tensor, span: range, codec: Codec | None, *, weight_by_examples: bool, residual: Tensor
     ) -> SiteMean:
         """Return a mean with few round trips for an update such as `like`, of any `span` of the unsharded weights."""
         weight = self.examples if weight_by_examples else 1
@@ -358,14 +344,10 @@ class ElasticGroup:
 
     # The stages of any round.
 
-    def counting_work(self) -> AbstractContextManager[None]:
-        """Return a context whose processor time counts as that of a round."""
-        return self._work.counting()
-
     def finish_queued_work(self) -> None:
         """Wait for the GPU, whose work would otherwise pass for that of a round, or for a wait for the other sites."""
         if self._gpu is not None:
-            with self._work.counting(is_counted=False):
+            with self.work.counting(is_counted=False):
                 wait_for(self._gpu)
 
     def describe_arrival(self, steps: int, work: Work, weight: float = 1) -> Arrival:
@@ -394,17 +376,16 @@ class ElasticGroup:
         )
 
     def complete_proposal(self, proposal: Proposal, span: range, length: int, sums: Sums) -> Proposal:
-        """Return `proposal` with what the sites compare, and with the choice of `auto`. Collective.
+        """Return `proposal` with what the sites compare, and with the proposed settings. Collective.
 
         This process has `length` elements of the update of the weights in `span`, with those `sums`.
         """
         processes = self.membership.processes
-        sample, mean_square = self._sample_common()
-        position, expected = self._expected_sample
-        has_changed = position == self.membership.position and expected != sample
-        self._expected_sample = self.membership.position, sample
-        square, total = self._add_over_shards(*sums)
-        changes, mean_square, *sample = self._add_over_shards(has_changed, mean_square, *sample, is_by_position=True)
+        sample, mean_square, has_changed = self._common.sample()
+        square, total = self._common.add_over_shards(*sums)
+        changes, mean_square, *sample = self._common.add_over_shards(
+            has_changed, mean_square, *sample, is_by_position=True
+        )
         if not processes.has_shards:  # Copies must reach one verdict.
             square = processes.sum(square)[0] / processes.size
         elif self._layout is None:
@@ -417,19 +398,19 @@ class ElasticGroup:
             model_norm=model_norm,
             total=total if abs(total) < _MAX_TOTAL else 0.0,
             # What other threads do during the backward pass shows in the time of the step.
-            work_seconds=self._work.take(with_others=self._gpu is None and not arrival.overlap_seconds),
+            work_seconds=self.work.take(with_others=self._gpu is None and not arrival.overlap_seconds),
             batch_number=self.steps.last_batch[0],
             batch_mark=self.steps.last_batch[1],
             **self.loop.read_place(self.steps.to_task_step(arrival.step))._asdict(),
         )
         statistics: dict[str, Attachment] = {}
         if span.start == 0:  # once in a period
-            statistics = self.statistics.attach(self._holders_of_buffers)
+            statistics = self.statistics.attach(self.holders_of_buffers)
         return proposal._replace(
             arrival=arrival,
             sample=sample,
             has_changed=bool(changes),
-            choice=self._chooser.proposal if self._chooser else None,
+            choice=self._owner.proposal if self._owner else None,
             attachments={**proposal.attachments, **statistics},
         )
 
@@ -463,44 +444,15 @@ class ElasticGroup:
             self.loop.follow_place(self.steps.to_task_step(last.step), place, is_member=not pending.replay)
         if self.is_exact:
             self._position_before_step = self._position.clone()
-        self._store_position()
+        self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
         self._has_new_round = True
-
-    def find_refresh(self, mesh: Mesh) -> dict[str, Tensor]:
-        """Return what gives this site the weights of the oldest again, within the round of an exact step."""
-        fragments = self._roles.list_global_weights(self._task.registered)
-        corrections = exchange_corrections(mesh, fragments, self._spans, self.membership.processes)
-        flips = {f"{_REFRESH} {each.number} {each.start}": each.flips for each in corrections}
-        return {_REFRESH: torch.empty(0, device="cpu"), **flips}
-
-    def apply_refresh(self) -> None:
-        """Apply what `find_refresh` has returned, if the round that was just committed has called it. Collective."""
-        attached = self.membership.attached
-        if _REFRESH not in attached:
-            return
-        names = [name.split() for name in attached if name.startswith(f"{_REFRESH} ")]
-        corrections = [Correction(int(x[1]), int(x[2]), attached[" ".join(x)]) for x in names]
-        fragments = self._roles.list_global_weights(self._task.registered)
-        with self.using_weights(slice(None), writes=True):
-            apply_corrections(fragments, corrections, self.membership.processes)
-            parts = self._task.objective.weights.split_with_sizes([len(x) for x in fragments])
-            for part, fragment in zip(parts, fragments, strict=True):
-                part.copy_(fragment)
-        if self.state.flat:
-            self.state.flat.push()
-        if not self._has_reported_refresh and self.membership.processes.rank == 0:
-            self._has_reported_refresh = True
-            announce(
-                "The sites' weights drift apart, as they do if an 8-bit optimizer magnifies rounding. Whenever that "
-                "grows, all take those of the oldest site."
-            )
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note and complete the `mean` update of the weights in `span`, whose round has just finished. Collective."""
         last = self.membership.last
         # One site agrees with itself, whatever the noise is.
         if last and last.splits and not last.is_exact and sum(map(bool, last.weights.values())) > 1:
-            [square] = self._add_over_shards((norm := compute_norm(mean)) * norm)
+            [square] = self._common.add_over_shards((norm := compute_norm(mean)) * norm)
             squares = sum(weight * last.arrivals[site].norm ** 2 for site, weight in last.weights.items() if weight)
             self._factor.add_round(squares / sum(last.weights.values()), square, len(span) / self._spans[-1].stop)
         self._rows.merge(mean, span)
@@ -525,7 +477,7 @@ class ElasticGroup:
 
     def end_merge(self) -> None:
         """Note the common weights after a round's delayed outer step, and take them if this site's own are unusable."""
-        self._note_common()
+        self._common.sample()
         self.replace_unusable_weights()
 
     def replace_unusable_weights(self) -> None:
@@ -582,26 +534,23 @@ class ElasticGroup:
         try:
             train()
         except Rejoined as rejoined:
-            return TaskState((), self.steps.to_task_step(rejoined.steps), self._merge(rejoined))
+            return TaskState((), self.steps.to_task_step(rejoined.steps), self._handover.merge(rejoined.tensors))
         return None
 
     def find_position(self, tensors: Mapping[str, Tensor], steps: int) -> Tensor:
         """Return the identity of a saved state. That of a job without failures is derived from its weights."""
         if MEMBERSHIP in tensors:
             return tensors[MEMBERSHIP]
-        job_id = int(self._identify_weights(self._roles.list_global_weights(tensors)), 16)
+        job_id = int(self._common.identify(self._roles.list_global_weights(tensors)), 16)
         return torch.tensor([[[job_id, steps, 0]]], device="cpu")
 
     def offer_state(self, tensors: Mapping[str, Tensor], steps: int) -> bool:
         """Note that the user offers a saved state, and return whether to load it, or False if the job is beyond it."""
         self._awaits_load = False
-        is_taken = self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
-        if is_taken:
-            self.exact.take_received()
-        return is_taken
+        return self.membership.offer_state(Position(*self.find_position(tensors, steps).flatten().tolist()))
 
     @property
-    def _holders_of_buffers(self) -> SiteProcesses:
+    def holders_of_buffers(self) -> SiteProcesses:
         """The site's processes that have the same buffers as this one, which the stages of a pipeline have not."""
         processes = self.membership.processes
         return processes if self._layout or processes.has_copies else SiteProcesses()
@@ -611,78 +560,8 @@ class ElasticGroup:
             return "compiles"
         return "evaluates" if self._trains_in_training_mode and not self._module.training else ""
 
-    def _identify_weights(self, fragments: Sequence[Tensor]) -> str:
-        """Return 12 hexadecimal digits for these weights, however a site shards them. Collective."""
-        sums = self._add_over_shards(*sample_weights(fragments, 0, self._layout)[0])
-        # The order of an addition changes only the last digits.
-        return self.membership.processes.broadcast_text(hash_text(" ".join(f"{x:z.5e}" for x in sums))[:12])
-
-    def _merge(self, rejoined: Rejoined) -> dict[str, Tensor]:
-        """Return the received tensors, and this site's own for the rest."""
-        received = rejoined.tensors
-        names = [name for name in received if name.startswith(_MODULE)]
-        self.state.adopt({name.removeprefix(_MODULE): received.pop(name) for name in names})
-        self.exact.receive(received)
-        if _LOOP in received:
-            self.loop.receive(extra_state.decode(received.pop(_LOOP), torch.device("cpu")))
-        state = self._task.state(settle=False)
-        local = {name: x for name, x in state.tensors.items() if state.scopes[name] != "replicated"}
-        # What this site's codec has not yet sent belongs to weights that it no longer has.
-        for name in self._roles.list_names("residual", "pending update", "update status"):
-            local.pop(name, None)
-        position = torch.tensor(self.membership.position, device="cpu").view(1, 1, -1)
-        missing = [name for name in self._roles.list_names("local weights") if name not in received]
-        weights = {name: self._roles.join_global_weights(received) for name in missing}
-        return local | received | weights | {MEMBERSHIP: position}
-
-    def _store_position(self) -> None:
-        self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
-
     def _export(self) -> State:
-        if self._chooser:
-            self._chooser.expect_newcomer()
-        state = self._task.state()
-        replicated = {name: x for name, x in state.tensors.items() if state.scopes[name] == "replicated"}
-        for name in self._roles.list_applied_updates(state.tensors):
-            replicated.pop(name, None)
-        for name in self._roles.list_names("outer state"):  # A newcomer's own begins at zero.
-            if not self.membership.processes.any(bool(replicated[name].any())):
-                del replicated[name]
-        replicated |= self.exact.export()
-        others = {_MODULE + name: x for name, x in self.state.export().items()}
-        if loop := self.loop.describe():
-            others[_LOOP] = extra_state.encode(_LOOP, loop)
-        return State(
-            self.steps.to_job_step(state.steps),
-            {**replicated, **others, **self.loop.place.context},
-            self._find_spans(replicated),
-        )
-
-    def _find_spans(self, tensors: Mapping[str, Tensor]) -> dict[str, range]:
-        """Return the range of the flat weights for each of the `tensors` that has a value per weight."""
-        if self._layout is None:
-            return {}
-        spans = dict.fromkeys([*list_per_weight(tensors), *self._roles.list_names("local weights")], self._layout.whole)
-        for role in ("global weights", "outer state", "pending update"):
-            spans |= dict(zip(self._roles.list_names(role), self._spans, strict=False))
-        for number, span in enumerate(self._spans):  # The outer optimizers follow the inner one, if the task has that.
-            spans[f"optimizer.{number + len(self._task.optimizers) - len(self._spans)}.momentum_buffer"] = span
-        return {name: span for name, span in spans.items() if name in tensors}
-
-    def _add_over_shards(self, *numbers: float, is_by_position: bool = False) -> list[float]:
-        """Return the sums of the `numbers` over the processes that shard the model.
-
-        Those that are taken `is_by_position` in the whole model add up only if the layout is known.
-        """
-        is_additive = self.membership.processes.has_shards and (self._layout or not is_by_position)
-        return self.membership.processes.sum(*numbers) if is_additive else list(numbers)
-
-    def _note_common(self) -> None:
-        self._expected_sample = self.membership.position, self._sample_common()[0]
-
-    def _sample_common(self) -> tuple[list[float], float]:
-        fragments = self._roles.list_global_weights(self._task.registered)
-        return sample_weights(fragments, self.membership.position.round, self._layout)
+        return self._handover.export(self._owner.prepare_newcomer() if self._owner else {})
 
 
 def _make_divergence_error(subject: str, steps: int) -> DivergedError:

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.tensors import hash_tensors
+from anabranch.job.model_meaning import list_parameters, remove_wrappers
 from anabranch.models.flat import FlatParameters, trained_parameters
 from anabranch.models.state import Baseline, ModuleState, is_dense
 from anabranch.objectives.sharing import find_statistics
 from anabranch.sites import SiteProcesses
-from anabranch.strategies.multisite.model_meaning import list_parameters, remove_wrappers
 from anabranch.strategies.sync.equalizing import Entry, Kind, add_checksums, differs_by_dtype
 from anabranch.utils.torch_compat import copy_whole, get_buffer_table, is_dtensor, is_persistent, to_local, to_whole
 

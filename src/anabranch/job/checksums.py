@@ -1,6 +1,5 @@
 """The few numbers by which sites compare their updates and their common weights, without sending them."""
 
-import math
 import zlib
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
@@ -12,6 +11,7 @@ from torch import Tensor
 from anabranch.comm.compression.codec import uses_numba
 from anabranch.kernels.checksums import summarize_values
 from anabranch.sites import Layout
+from anabranch.strategies.sync.rate_factor import compute_norm
 
 _CHECKSUMS = 128  # They fit into the first packets of a connection that has been idle.
 _MAX_RUN = 1024  # weights per checksum in a sample
@@ -46,13 +46,6 @@ def compute_sums(x: Tensor) -> Sums:
     """Return the sums of the flat tensor `x`, on any device."""
     norm = compute_norm(x)
     return Sums(norm * norm, float(x.sum()))
-
-
-def compute_norm(x: Tensor) -> float:
-    """Return the Euclidean norm of the flat tensor `x`. It is not finite if an element is not, or is huge."""
-    dtype = torch.promote_types(x.dtype, torch.float32)
-    norms = [torch.linalg.vector_norm(piece, dtype=dtype) for piece in torch.split(x, _PIECE)]
-    return math.hypot(*torch.stack(norms).tolist())
 
 
 def sample_weights(fragments: Sequence[Tensor], turn: int, layout: Layout | None = None) -> tuple[list[float], float]:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from anabranch.job.advice import Surplus, SurplusWatch, find_surplus
 from anabranch.sites.log.verdicts import Arrival
-from anabranch.strategies.multisite.advice import Surplus, SurplusWatch, find_surplus
 from anabranch.strategies.sync.choice import Conditions, choose
 
 # On the paced benchmark's slow link, eight sites reach a loss as soon as four. With shorter steps, they do not.

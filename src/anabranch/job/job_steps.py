@@ -104,12 +104,17 @@ class JobSteps:
         membership = self._membership
         self.share = share
         self._offset = offset
-        self.is_exact = False
+        self.switch(is_exact=False)
         self._step_items: float | None = None
         self._step_terms: float | None = None
         self._due_step = 0
         self._polled_step = steps
         self._clock = StepClock(steps, membership.read_work_time, is_queued=is_queued)
+
+    def switch(self, *, is_exact: bool) -> None:
+        """Let the following steps be exact or local."""
+        self.is_exact = is_exact
+        self._membership.report_replays(are_slow=is_exact and not self.skips_idle)
 
     def to_job_step(self, steps: int) -> int:
         """Return the step of the job at which the task has taken `steps` steps."""

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from anabranch.comm.base import Op
+from anabranch.job.checksums import project_values
 from anabranch.sites import FROZEN_PROPERTY, Property, shorten
-from anabranch.strategies.multisite.checksums import project_values
 from anabranch.utils.torch_compat import is_dtensor, remove_wrapper_names, to_local
 
 _MAX_FROZEN = 5000

@@ -1,4 +1,4 @@
-"""The interfaces that an `ElasticGroup` calls: that of the loop which trains, and that of the chooser of `auto`."""
+"""The interfaces that an `ElasticGroup` calls: that of the loop which trains, and that of the owner of its steps."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
@@ -37,13 +37,13 @@ class SiteLoop:
 
     Attributes:
         place: That of the task.
-        has_gradients: Whether the job is one task that descends a gradient, unlike a DBN.
+        keeps_exact: Whether a new job must keep exact steps, since its user has named no strategy.
         has_common_end: Whether all sites are sure to know the last step of the task, if this one does.
         offers_state: Whether it is sure to offer a saved state, so that the site does not enter without that.
     """
 
     place = TaskPlace()
-    has_gradients = True
+    keeps_exact = False
     has_common_end = False
     offers_state = False
 
@@ -68,21 +68,28 @@ class SiteLoop:
         """Return whether the steps of the parameter with that index are independent of its gradient's scale."""
         return False
 
+    def is_half_precision(self) -> bool:
+        """Return whether the task is known to compute with 16-bit floats."""
+        return False
+
     def read_rates(self) -> tuple[float, float]:
         """Return the present and the initial learning rate, or zeros if the sites need not compare them."""
         return 0.0, 0.0
 
 
-class SiteChooser(Protocol):
-    """The source of the settings that `auto` chooses.
+class StepOwner(Protocol):
+    """The owner of a task's steps, under a strategy that may take exact ones."""
 
-    Attributes:
-        text: The settings in force, as JSON, or "".
-        proposal: Those that this site proposes for the rounds after its next, or None.
-    """
+    @property
+    def choice(self) -> str:
+        """The settings in force, as JSON, or ""."""
 
-    text: str
-    proposal: str | None
+    @property
+    def proposal(self) -> str | None:
+        """The settings that this site proposes for the rounds after its next, as JSON, or None."""
 
-    def expect_newcomer(self) -> None:
-        """Change the settings if another site needs others. The state is about to be copied for one."""
+    def prepare_newcomer(self) -> dict[str, Tensor]:
+        """Change the settings if another site needs others, and return what that needs beside the task's state."""
+
+    def close(self) -> None:
+        """Give up any step that has begun, and free the buffers of the exchange."""

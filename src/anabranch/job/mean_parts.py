@@ -14,6 +14,7 @@ from anabranch.comm.compression import Codec
 from anabranch.comm.compression.chunks import split_into_blocks
 from anabranch.comm.compression.streamed_mean import weigh
 from anabranch.sites import Mean, Replay, SiteProcesses
+from anabranch.utils.portable import allocate_on_host
 
 
 @dataclass
@@ -31,12 +32,12 @@ class MeanPart:
 
 
 class Staged:
-    """The flat tensor `x` in `host` memory. From a GPU, it travels in one copy each way, and neither blocks."""
+    """The flat tensor `x` in `host` memory. From a GPU, it travels in one copy each way, without blocking."""
 
     def __init__(self, x: Tensor) -> None:
         self._x = x
         # torch keeps pinned memory for the next round, and until the copies that use it have ended.
-        self.host = x if x.is_cpu else torch.empty_like(x, device="cpu", pin_memory=x.is_cuda)
+        self.host = x if x.is_cpu else allocate_on_host(x.shape, x.dtype, for_device=x.device)
         self._has_arrived: torch.cuda.Event | None = None
 
     def start(self) -> None:

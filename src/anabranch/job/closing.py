@@ -8,10 +8,10 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import hash_tensors
+from anabranch.job.last_bits import Correction, apply_corrections, exchange_corrections
+from anabranch.job.site_state import SiteState
+from anabranch.job.site_statistics import SiteStatistics
 from anabranch.sites import Arrival, Membership, Mesh, Proposal, SiteProcesses, get_name
-from anabranch.strategies.multisite.last_bits import Correction, apply_corrections, exchange_corrections
-from anabranch.strategies.multisite.site_state import SiteState
-from anabranch.strategies.multisite.site_statistics import SiteStatistics
 from anabranch.strategies.sync.equalizing import Entry, Equalized, combine_checksums, equalize
 from anabranch.utils.formatting import escape_unprintable, format_name_list
 from anabranch.utils.notices import notice

@@ -4,8 +4,7 @@ import json
 import os
 import platform
 import re
-import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -22,21 +21,35 @@ from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store, run_rendezvous
 from anabranch.errors import UsageError, flag
-from anabranch.hosted.site import process
-from anabranch.loop.arguments import TRAINING_NUMBER, check_examples, resolve_strategy
+from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.job_steps import JobSteps
+from anabranch.job.model_meaning import describe_meaning, list_parameters
+from anabranch.job.opening import CommonLaunch, open_site
+from anabranch.job.shared_settings import (
+    describe_module,
+    describe_strategy,
+    list_strategy_values,
+    needs_equal_sites,
+)
+from anabranch.job.site_state import SiteState
+from anabranch.loop.arguments import TRAINING_NUMBER, check_examples, check_optimizers
 from anabranch.loop.averages import Averages
 from anabranch.loop.plan import LoopPlan
 from anabranch.loop.ranks.connection import find_timeout
 from anabranch.loop.shard_group import ShardGroup
 from anabranch.loop.site.exact import describe_optimizers
 from anabranch.loop.site.generators import SiteGenerators
+from anabranch.loop.site.precision import PrecisionWatch
 from anabranch.loop.site.site_loop import UserSiteLoop
+from anabranch.loop.site_options import SiteOptions
+from anabranch.loop.strategy_request import Resolved, StrategyRequest
 from anabranch.loop.workers import is_tensor_parallel
 from anabranch.loop.wrappers import find_ddp_group
 from anabranch.models.flat import trained_parameters
 from anabranch.optim.factories import switches_weights
 from anabranch.seeding import get_script_seed
 from anabranch.sites import (
+    KEEPS_EXACT,
     LOCAL,
     SPLIT_BATCHES,
     Coordinator,
@@ -45,32 +58,19 @@ from anabranch.sites import (
     Membership,
     Property,
     Relay,
+    Scalar,
     SiteHistory,
     SiteProcesses,
     check_site_options,
     find_coordinator,
-    is_relay_address,
     make_token,
 )
 from anabranch.strategies import Strategy
-from anabranch.strategies.multisite.elastic_group import ElasticGroup
-from anabranch.strategies.multisite.job_steps import JobSteps
-from anabranch.strategies.multisite.model_meaning import describe_meaning, list_parameters
-from anabranch.strategies.multisite.opening import CommonLaunch, open_site
-from anabranch.strategies.multisite.shared_settings import (
-    describe_module,
-    describe_strategy,
-    list_strategy_values,
-    needs_equal_sites,
-)
-from anabranch.strategies.multisite.site_state import SiteState
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
-from anabranch.strategies.registry.parser import ParsedStrategy, to_option_arguments
 from anabranch.utils import gpus
-from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank
+from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, get_launcher_rank, is_hosted
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.status import announce
 
 _REMEDIES = {
@@ -106,82 +106,72 @@ class Site(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ElasticOptions:
-    """The arguments of `anabranch.spread` that let workers fail and join during training. They are documented there."""
+class SiteBuilder:
+    """The builder of a loop's site from its `options`. The other attributes are arguments of `anabranch.spread`."""
 
-    survive: bool
-    store: object
-    site: str | None
-    min_replicas: int | None
-    deadline: float | None
+    options: SiteOptions
+    optimizers: Sequence[Optimizer]
     process_group: dist.ProcessGroup | None
     examples: int | None
-    token: str | None = field(default=None, repr=False)
-    examples_per_step: int | None = None
+    averages: Averages | None
     plan: LoopPlan = field(default_factory=LoopPlan)
-    start_sites: int | None = None
-    averages: Averages | None = None
-    split_batches: bool = False
-    optimizers: Sequence[Optimizer] = ()
-    max_share: float | None = None
 
     @property
     def _option(self) -> str:
-        return "survive" if self.survive else "store"
+        return "survive" if self.options.survive else "store"
 
-    def check(self, strategy: Strategy, optimizers: Sequence[Optimizer], backend: str, allreduce: str) -> None:
+    def check(self, strategy: Strategy, backend: str, allreduce: str) -> None:
         """Raise a `UsageError` if these fault tolerance options conflict with each other or with the given arguments.
 
-        `strategy`, `optimizers`, `backend` and `allreduce` are the values that the user passed to `spread`.
+        `strategy`, `backend` and `allreduce` are the values that the user passed to `spread`.
         """
-        check_site_options(self.site, self.min_replicas, self.deadline, self.start_sites)
-        batch = self.examples_per_step
+        check_site_options(self.options.site, self.options.min_sites, self.options.deadline, self.options.start_sites)
+        batch = self.options.examples_per_step
         if batch is not None and not (type(batch) is int and batch >= 1):
             raise UsageError(f"examples_per_step must be an integer of at least 1, got {batch!r}.")
-        if self.survive and self.store is not None:
+        if self.options.survive and self.options.store is not None:
             raise UsageError("survive cannot be combined with store, which already handles failures. Remove survive.")
-        if self.store is None and self.start_sites is not None:
+        if self.options.store is None and self.options.start_sites is not None:
             raise UsageError("start_sites has no effect without join. Pass that too, or remove start_sites.")
-        if self.store is None and (self.site is not None or not self.survive):
-            needed = "store" if self.site else "survive=True or store"
-            unused = "site" if self.site else "min_sites" if self.min_replicas else "deadline"
+        if self.options.store is None and (self.options.site is not None or not self.options.survive):
+            needed = "store" if self.options.site else "survive=True or store"
+            unused = "site" if self.options.site else "min_sites" if self.options.min_sites else "deadline"
             unused = "examples_per_step" if batch else unused
             raise UsageError(f"{unused} has no effect without {needed}. Pass that too, or remove {unused}.")
         describe_strategy(strategy, self._option)
-        if len(optimizers) > 1 and getattr(strategy, "proximal", None):
+        if len(self.optimizers) > 1 and getattr(strategy, "proximal", None):
             raise UsageError(
-                f"With {self._option}, proximal works with one optimizer, but got {len(optimizers)}. Use parameter "
-                "groups, or remove proximal."
+                f"With {self._option}, proximal works with one optimizer, but got {len(self.optimizers)}. Use "
+                "parameter groups, or remove proximal."
             )
         if backend == "mpi" or allreduce == "native":
             conflict = "backend='mpi'" if backend == "mpi" else "allreduce='native'"
             raise UsageError(f"{conflict} conflicts with {self._option}, which always uses Gloo. Remove {conflict}.")
-        if self.survive and count_mpi_ranks() > 1 and not count_process_group_ranks():
+        if self.options.survive and count_mpi_ranks() > 1 and not count_process_group_ranks():
             raise UsageError("survive needs torch.distributed. Call init_process_group first, or launch with torchrun.")
 
     def find_name(self) -> str:
         """Return the name that the site has at each start, or "" if it has none."""
-        if self.store is None:
+        if self.options.store is None:
             return str(dist.get_rank(self.process_group) if count_process_group_ranks() else get_launcher_rank() or 0)
-        coordinator = find_coordinator(self.store, token=self.token)
-        return coordinator.choose_name(self.site) if isinstance(coordinator, Relay) else self.site or ""
+        coordinator = find_coordinator(self.options.store, token=self.options.token)
+        return coordinator.choose_name(self.options.site) if isinstance(coordinator, Relay) else self.options.site or ""
 
     def join(
         self,
         module: nn.Module,
-        parsed: ParsedStrategy,
-        strategy: Strategy,
+        request: StrategyRequest,
         shards: ShardGroup | None,
         undo: ExitStack,
         *,
         is_finished: bool = False,
     ) -> Site:
-        """Connect this separately started site to the training job whose coordinator is `self.store`.
+        """Connect this separately started site to the training job whose coordinator is `self.options.store`.
 
-        Its strategy has the job's options for those that the `parsed` arguments leave out. `shards` connects the ranks
+        Its strategy has the job's options for those that the `request` leaves out. `shards` connects the ranks
         that shard `module`, if any. Closing `undo` leaves the job. A site that `is_finished` needs no coordinator.
         """
-        coordinator = find_coordinator(self.store, token=self.token)
+        coordinator = find_coordinator(self.options.store, token=self.options.token)
         if shards and self.process_group is not None:
             raise UsageError(
                 "process_group cannot be combined with store for a sharded module, because the ranks that shard the "
@@ -191,52 +181,50 @@ class ElasticOptions:
         default_name = re.sub(r"[^\w.-]", "-", f"{platform.node()[:60]}-{os.getpid()}", flags=re.ASCII)
         name = processes.broadcast_text(self.find_name() or default_name)
         if processes.any(is_finished):
-            return Site(name, processes, TorchCommunicator.single(), strategy)
+            return Site(name, processes, TorchCommunicator.single(), self._resolve(request).strategy)
         if processes.rank == 0:
             _report_unusable_gpu(trained_parameters(module)[0].device)
         lobby = None
         with _sharing_error(processes):
-            if processes.rank == 0 and not process.job_options:
+            if processes.rank == 0 and not self.options.has_waited:
                 lobby = undo.enter_context(closing(Lobby(coordinator, name, may_define=self.plan.may_start)))
         # The sites wait for their turns, so they all read their models before that.
         inspection = self._inspect(module, processes)
-        job = _fetch_job_options(lobby, processes)
-        options, strategy = self._adopt(job, parsed, strategy)
+        job = _fetch_job_options(lobby, processes, self.options.job)
+        builder, resolved = self._adopt(job, request)
         if processes.rank == 0:  # Loading the kernels takes some seconds.
             announce(f"Site {name} prepares to {'join' if job else 'start'} the job.")
-        membership = options._open(coordinator, name, processes, inspection, strategy)
+        membership = builder._open(coordinator, name, processes, inspection, resolved)
         undo.callback(membership.close)
         generators = SiteGenerators(membership, is_trainer=self.plan.is_offer)
-        return self._make_site(inspection.state, membership, strategy, undo)._replace(generators=generators)
+        return self._make_site(inspection.state, membership, resolved, undo)._replace(generators=generators)
 
-    def _adopt(
-        self, job: Mapping[str, Any], parsed: ParsedStrategy, strategy: Strategy
-    ) -> tuple["ElasticOptions", Strategy]:
-        """Return these options and `strategy` with the values in `job` for what the user has not given."""
-        local_values = list_strategy_values(strategy)
-        if job.get("strategy") != local_values["strategy"]:  # There is no job, or admission names the difference.
-            return self, strategy
-        is_complete = strategy is parsed.user_strategy
-        unset = [] if is_complete else sorted(parsed.capabilities.takes.keys() - {*parsed.options, "offload"})
-        adopted = {name: job[name] for name in unset if job.get(name) not in (None, local_values.get(name))}
-        if adopted:  # As text, their types are checked.
-            values = {name: local_values[name] for name in self.plan.choose_options(parsed, 2)} | adopted
-            words = [word for name, x in values.items() for word in to_option_arguments(to_standard_name(name), x)]
-            strategy = resolve_strategy(shlex.join([str(local_values["strategy"]), *words]), parsed.options, None)
-            check_examples(self.examples, strategy, splits=self.split_batches)
-        if self.min_replicas is None and job.get("min_replicas", 1) != 1:
+    def _resolve(self, request: StrategyRequest) -> Resolved:
+        options = self.options
+        return request.resolve(options, self.plan, max(2, options.min_sites or 1, options.start_sites or 1))
+
+    def _adopt(self, job: Mapping[str, Any], request: StrategyRequest) -> tuple["SiteBuilder", Resolved]:
+        """Return this builder and the strategy of `request`, with the `job`'s values for what the user has left out."""
+        options = replace(self.options, job=job)
+        resolved = replace(self, options=options)._resolve(request)
+        check_examples(self.examples, resolved.strategy, splits=bool(options.split_batches))
+        check_optimizers(self.optimizers, resolved.strategy, has_sites=True)
+        news = {} if is_hosted() else dict(resolved.adopted)  # A friend expects to get the host's.
+        if options.min_sites is None and job.get("min_replicas", 1) != 1:
             check_site_options(None, job["min_replicas"], None)
-            adopted["min_replicas"] = job["min_replicas"]
-        if adopted:
-            (announce if self.plan.steps else notice)(
-                f"This site adopts the job's {', '.join(flag(*entry) for entry in adopted.items())}."
-            )
-        return replace(self, min_replicas=adopted.get("min_replicas", self.min_replicas)), strategy
+            options = replace(options, min_sites=job["min_replicas"])
+            news["min_replicas"] = options.min_sites
+        if resolved.keeps_exact and not request.is_default:
+            announce("The job has named no strategy, so this site also keeps exact steps.")
+        if news:
+            show = announce if self.plan.steps else notice
+            show(f"This site adopts the job's {', '.join(flag(*entry) for entry in news.items())}.")
+        return replace(self, options=options), resolved
 
     def start_job(
         self,
         module: nn.Module,
-        strategy: Strategy,
+        resolved: Resolved,
         shards: ShardGroup | None,
         comm: Communicator,
         launch: ExitStack,
@@ -247,8 +235,8 @@ class ElasticOptions:
         The ranks must hold the same module. `launch` is the exit stack that owns `comm`, and this method closes both.
         Closing `undo` leaves the job.
         """
-        if (self.min_replicas or 1) > comm.size:
-            raise UsageError(f"min_sites is {self.min_replicas}, but there are only {comm.size} ranks. Lower it.")
+        if (self.options.min_sites or 1) > comm.size:
+            raise UsageError(f"min_sites is {self.options.min_sites}, but there are only {comm.size} ranks. Lower it.")
         ddp = find_ddp_group(module)
         ranks = range(comm.size) if self.process_group is None else dist.get_process_group_ranks(self.process_group)
         is_inside_site = ddp is not None and len({*dist.get_process_group_ranks(ddp)} & {*ranks}) == 1
@@ -259,13 +247,13 @@ class ElasticOptions:
         launch.close()
         coordinator = Coordinator.find(PrefixStore(token, find_store()[0]))
         inspection = self._inspect(module, processes)
-        membership = self._open(coordinator, name, processes, inspection, strategy, common)
+        membership = self._open(coordinator, name, processes, inspection, resolved, common)
         undo.callback(membership.close)
-        return self._make_site(inspection.state, membership, strategy, undo)
+        return self._make_site(inspection.state, membership, resolved, undo)
 
     def _inspect(self, module: nn.Module, processes: SiteProcesses) -> _Inspection:
         """Read the frozen weights of `module`. Collective."""
-        if self.split_batches and is_tensor_parallel(module):
+        if self.options.split_batches and is_tensor_parallel(module):
             raise UsageError("split_batches does not work with tensor parallelism. Use fully_shard or DDP in the site.")
         averaged = {id(each.value) for each in self.averages.list_entries().values()} if self.averages else set()
         changing = {*self.plan.changed, *(key for key, p in list_parameters(module).items() if id(p) in averaged)}
@@ -278,14 +266,21 @@ class ElasticOptions:
         name: str,
         processes: SiteProcesses,
         inspection: _Inspection,
-        strategy: Strategy,
+        resolved: Resolved,
         launch: CommonLaunch | None = None,
     ) -> Membership:
         module = inspection.state.module
-        length = {"the number of steps": "unset"} if self.split_batches and not self.plan.is_offer else {}
+        strategy = resolved.strategy
+        options: dict[str, Scalar] = {
+            "model": LOCAL,
+            "optimizer": LOCAL,
+            SPLIT_BATCHES: bool(self.options.split_batches),
+        }
+        marker = {KEEPS_EXACT: True} if resolved.keeps_exact else {}
+        length = {"the number of steps": "unset"} if self.options.split_batches and not self.plan.is_offer else {}
         optimizer = describe_optimizers(self.optimizers) if self._may_be_exact(strategy) else {}
         definition = JobDefinition(
-            {"model": LOCAL, "optimizer": LOCAL, SPLIT_BATCHES: self.split_batches, **list_strategy_values(strategy)},
+            {**options, **list_strategy_values(strategy), **marker},
             describe_strategy(strategy, self._option) | dict(self.plan.agreement) | describe_module(module) | optimizer,
             inspection.meaning | length | dict(self.plan.properties),
         )
@@ -294,28 +289,37 @@ class ElasticOptions:
             name,
             processes,
             definition,
-            min_sites=self.min_replicas,
-            start_sites=self.start_sites,
-            deadline=self.deadline,
+            min_sites=self.options.min_sites,
+            start_sites=self.options.start_sites,
+            deadline=self.options.deadline,
             needs_equal_sites=needs_equal_sites(strategy, module),
             launch=launch,
             remedies=_REMEDIES,
             history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
-            max_share=self.max_share and float(self.max_share),
+            max_share=self.options.max_share and float(self.options.max_share),
         )
 
     def _may_be_exact(self, strategy: Strategy) -> bool:
         if catalogue.name_of(strategy) == AUTO:
-            return self.split_batches or any(map(switches_weights, self.optimizers))
+            return bool(self.options.split_batches) or any(map(switches_weights, self.optimizers))
         return exchange_of(strategy).sites == "exact"
 
-    def _make_site(self, state: SiteState, membership: Membership, strategy: Strategy, undo: ExitStack) -> Site:
-        steps = JobSteps(membership, self.examples_per_step or 0, skips_idle=False)
+    def _make_site(self, state: SiteState, membership: Membership, resolved: Resolved, undo: ExitStack) -> Site:
+        steps = JobSteps(membership, self.options.examples_per_step or 0, skips_idle=False)
         steps.set_length(self.plan.steps, self.plan.epoch_steps, is_offer=self.plan.is_offer)
-        offers_state = self.store is not None and membership.processes.any(self.plan.resumes)
-        loop = UserSiteLoop(get_script_seed(), has_common_end=self.split_batches, offers_state=offers_state)
+        offers_state = self.options.store is not None and membership.processes.any(self.plan.resumes)
+        loop = UserSiteLoop(
+            get_script_seed(),
+            has_common_end=bool(self.options.split_batches),
+            offers_state=offers_state,
+            keeps_exact=resolved.keeps_exact,
+        )
+        if resolved.keeps_exact:
+            loop.precision = PrecisionWatch(state.module, undo)
         group = ElasticGroup(membership, steps, state, loop, undo, self.examples or 1)
-        return Site(membership.name, membership.processes, TorchCommunicator.single(), strategy, group, loop=loop)
+        return Site(
+            membership.name, membership.processes, TorchCommunicator.single(), resolved.strategy, group, loop=loop
+        )
 
 
 def make_checked_site(
@@ -324,15 +328,6 @@ def make_checked_site(
     """Return a site without a job, for `anabranch check`. `group` has its processes, unless DDP or `shards` do."""
     processes = _connect_site(shards, group or find_ddp_group(module), undo)
     return Site("check", processes, TorchCommunicator.single(), strategy)
-
-
-def choose_site_strategy(store: object, min_sites: int | None, deadline: float | None, options: Collection[str]) -> str:
-    """Return the strategy of a site that has named none: allreduce if these arguments allow it, and otherwise auto."""
-    is_direct = store is not None and not is_relay_address(store)
-    has_number = min_sites is not None and deadline is None
-    return (
-        "allreduce" if is_direct and has_number and set(options) <= catalogue.find("allreduce").takes.keys() else AUTO
-    )
 
 
 def _report_unusable_gpu(device: torch.device) -> None:
@@ -354,12 +349,9 @@ def _sharing_error(processes: SiteProcesses) -> Iterator[None]:
         raise UsageError(problem)
 
 
-def _fetch_job_options(lobby: Lobby | None, processes: SiteProcesses) -> Mapping[str, Any]:
-    """Return the job's options from the first process's `lobby`, or none if this site is to define it. Collective.
-
-    A hosted site that has just waited for them needs no lobby.
-    """
-    options = process.job_options
+def _fetch_job_options(lobby: Lobby | None, processes: SiteProcesses, known: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the job's options from the first process's `lobby`, or those `known` if it has no job. Collective."""
+    options = known
     with _sharing_error(processes):
         if lobby and (job := lobby.wait_for_turn()):
             options = job.definition.options

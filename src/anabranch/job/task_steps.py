@@ -1,0 +1,99 @@
+"""The steps of a site whose task computes its own gradients, as in `train` and `fit`."""
+
+from collections.abc import Iterator, Mapping
+from itertools import chain
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.errors import UsageError, flag
+from anabranch.job.contribution import Contribution, StepNotes
+from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.exact_steps import ExactSteps
+from anabranch.job.handover import SHARED_OPTIMIZER
+from anabranch.job.site_steps import SiteSteps
+from anabranch.objectives.wrapped import find_counted
+from anabranch.optim import FlatOptimizer
+from anabranch.strategies.allreduce import Allreduce
+from anabranch.strategies.auto import Auto
+from anabranch.strategies.runtime.task import Task
+from anabranch.strategies.runtime.task_state import find_lockstep_scope
+from anabranch.types import Batch, Step
+
+WRITES_WEIGHTS = "a layer writes to its own weights, as an embedding with max_norm does"
+
+
+def train_site(strategy: Allreduce | Auto, task: Task, sites: ElasticGroup, comm: Communicator) -> Iterator[Step]:
+    """Train `task` to its end together with the other `sites`. `comm` has only this site."""
+    optimizer = task.optimizer(strategy.rule, task.objective.weights)
+    stepper = TaskStepper(task, sites, optimizer)
+    steps = SiteSteps(task, sites, comm, strategy, optimizer, stepper)
+    if received := task.restored_tensors(SHARED_OPTIMIZER):
+        optimizer.adopt_state(received)
+        received.clear()
+    if steps.keeps_exact and not stepper.suits_auto:
+        raise UsageError(
+            f"This model cannot take exact steps, because {WRITES_WEIGHTS}. Pass {flag('strategy', 'auto')} for local "
+            "steps, whose result is close to that of one machine."
+        )
+    for batches in task.epochs(comm, stepwise=True):
+        while steps.exact and (batch := next(batches, None)) is not None:
+            sites.catch_up()
+            if steps.local:  # The site has entered alone, and has chosen local steps for a newcomer.
+                batches = chain([batch], batches)
+                break
+            step = stepper.take_step(batch, steps.exact)
+            steps.end_exact_step()
+            if step:
+                yield step
+        if steps.local:
+            yield from steps.local.epoch(batches)
+    if steps.local:
+        steps.local.end()
+
+
+class TaskStepper:
+    """The `Stepper` of a `task` with that `optimizer`."""
+
+    needs_exact = False
+
+    def __init__(self, task: Task, sites: ElasticGroup, optimizer: FlatOptimizer) -> None:
+        self._task = task
+        self._steps = sites.steps
+        self._optimizer = optimizer
+        self._counted = find_counted(task.objective)
+        self.suits_auto = find_lockstep_scope(task.objective) == "replicated"
+
+    def take_step(self, batch: Batch, exact: ExactSteps) -> Step | None:
+        """Take the step on `batch` together with the other sites. Return it if this site has had examples."""
+        task = self._task
+        if self._steps.has_examples and not self._steps.is_late(task.steps):
+            loss, own = self._compute(batch)
+            self._update(*exact.average(own))
+            return task.step(loss, batch)
+        own = Contribution(torch.zeros_like(task.objective.weights), StepNotes(), is_counted=False)
+        self._update(*exact.average(own))
+        self._optimizer.take_norm()
+        task.skip()
+        return None
+
+    def export_optimizer(self) -> Mapping[str, Tensor]:
+        return self._optimizer.share_state()
+
+    def _compute(self, batch: Batch) -> tuple[float, Contribution]:
+        objective = self._task.objective
+        loss, gradient = objective.gradient(batch)
+        if self._counted:
+            self._steps.count_items(self._counted.count(batch))
+        share = self._steps.share
+        examples = len(share.positions) if share and share.has_microbatches else len(batch)  # Those count equally.
+        return loss, Contribution(gradient, StepNotes(objective.unused() or ()), is_counted=True, examples=examples)
+
+    def _update(self, mean: Tensor | None, notes: StepNotes) -> None:
+        if mean is None:
+            self._optimizer.advance_step()
+            return
+        self._optimizer.must_match_other_devices = True
+        self._optimizer.step(mean, notes.unused)
+        self._optimizer.must_match_other_devices = False
