@@ -35,7 +35,7 @@ class Log:
 
     def admit(self, site, sender="a"):
         self.post("request", group=self.job.group, site=site)
-        self.post("admit", group=self.job.group, site=site, sender=sender, transfer=f"to {site}", size=1, limit=9)
+        self.post("admit", group=self.job.group, site=site, sender=sender, transfer=f"to {site}", size=1)
 
 
 def test_round_is_committed_once_all_members_have_arrived_and_voted():
@@ -71,7 +71,7 @@ def test_drop_and_commit_exclude_each_other_whichever_comes_first():
 
 def test_transfer_begins_only_on_request_outlasts_rounds_and_ends_with_its_sender():
     log = Log()
-    log.post("admit", group=log.job.group, site="c", sender="b", transfer="t", size=1, limit=9)
+    log.post("admit", group=log.job.group, site="c", sender="b", transfer="t", size=1)
     assert not log.job.transfers
     attempt = log.job.attempt
     log.admit("c", sender="b")
@@ -79,10 +79,10 @@ def test_transfer_begins_only_on_request_outlasts_rounds_and_ends_with_its_sende
     log.admit("d", sender="a")
     log.vote("a", "b")
     assert (log.job.position.round, log.job.members, list(log.job.transfers)) == (1, ["a", "b"], ["c", "d"])
-    log.post("enter", attempt, site="d", limit=9)  # It has not applied that round.
+    log.post("enter", attempt, site="d")  # It has not applied that round.
     log.post("drop", sites={"b": "it ended"})
     assert (log.job.members, list(log.job.transfers), log.job.get_setback("c").times) == (["a"], ["d"], 0)
-    log.post("enter", site="d", limit=9)
+    log.post("enter", site="d")
     assert (log.job.members, log.job.transfers) == (["a", "d"], {})
 
 
@@ -104,7 +104,7 @@ def test_removals_are_counted_by_name_and_change_the_sender_until_the_site_compl
         log.admit(site, senders[-1])
         log.post("cancel", transfer=f"to {site}", reason="no data arrived", is_link=True)
     assert (senders, log.job.get_setback("c#4").times) == (["a", "b", "a"], 3)
-    log.post("enter", site="c#4", limit=9)
+    log.post("enter", site="c#4")
     log.vote("a", "b", "c#4")
     assert not log.job.setbacks
 

@@ -60,16 +60,14 @@ def draw_message(rng, job, site):
             "sender": site,
             "transfer": "t",
             "size": 1,
-            "limit": 9,
         },
         {"kind": "cancel", "transfer": "t", "reason": "why", "is_link": False},
         {"kind": "call", "attempt": job.attempt, "site": site},
-        {"kind": "enter", "attempt": job.attempt, "site": site, "limit": 9, **link},
+        {"kind": "enter", "attempt": job.attempt, "site": site, **link},
         {"kind": "claim", "attempt": job.attempt, "job": claimed.to_json(), **link},
         {"kind": "answer", "site": site, "topic": "t", "step": 4, "values": {"loss": "nan"}},
         {"kind": "close", "topic": "t"},
         {"kind": "resume", "attempt": job.attempt},
-        {"kind": "decide", "job_id": job.position.job_id, "splits": True},
     ]
     status = {"time": rng.random(), "timeout": 10.0, "step": 3, "loss": 2.5, "round_loss": [job.position.round, 2.0]}
     status |= {"waits": True, "missing": 0, "tokens_per_second": 9.0, "link_bytes_per_second": 1e6, "settings": "h"}

@@ -112,9 +112,10 @@ class JobDefinition:
         value = self.options.get(SPLIT_BATCHES)
         return None if value is None else bool(value)
 
-    def list_batch_differences(self, job: "JobDefinition", splits: bool | None) -> dict[str, str]:
-        """Return a phrase for each way in which this site's batches do not fit a `job` that `splits` them or not."""
-        if None not in (self.splits, splits) and self.splits != splits:
+    def list_batch_differences(self, job: "JobDefinition") -> dict[str, str]:
+        """Return a phrase for each way in which this site's batches do not fit the `job`."""
+        splits = bool(job.splits)
+        if self.splits not in (None, splits):
             return {SPLIT_BATCHES: format_difference(SPLIT_BATCHES, self.splits, splits)}
         return {
             phrase: format_difference(phrase, self.options.get(name), job.options.get(name))

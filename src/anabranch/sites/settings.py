@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -149,11 +148,6 @@ class SiteSettings:
         """The number of processes in the site."""
         return get_size(self.site)
 
-    @property
-    def max_members(self) -> int:
-        """The largest number of sites that the job can take."""
-        return sys.maxsize
-
     @cached_property
     def definition(self) -> JobDefinition:
         """The definition of the job, if this site starts it."""
@@ -176,16 +170,16 @@ class SiteSettings:
         """The hash of the shared settings."""
         return hash_text(json.dumps(self.definition.settings))
 
-    def describe_difference(self, published: str, *, is_running: bool = True, splits: bool | None = None) -> str:
+    def describe_difference(self, published: str, *, is_running: bool = True) -> str:
         """Return how this site differs from the definition that a job has `published` and what to do, or "" if it fits.
 
-        Only a job that `is_running` insists on its least number of sites. `splits` is that of the `Job`.
+        Only a job that `is_running` insists on its least number of sites.
         """
         job = JobDefinition.parse(published)
         differences = self.definition.list_differences(job)
         if not differences and list(job.settings) != list(self.definition.settings):
             differences["order"] = "the parameters have another order here than in the job"
-        differences |= self.definition.list_batch_differences(job, splits)
+        differences |= self.definition.list_batch_differences(job)
         if SPLIT_BATCHES in differences:  # Only a site that splits has some settings, so their lack is a consequence.
             for name in job.settings.keys() ^ self.definition.settings.keys():
                 if not name.startswith(_PER_PARAMETER):

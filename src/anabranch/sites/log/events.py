@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NewType
 
 from anabranch.sites.log.verdicts import Arrival, parse_arrival
 
-PROTOCOL = 7
+PROTOCOL = 8
 """The version of the protocol. Sites and relays with different versions refuse each other."""
 
 # Sites compare the reasons that others have sent with these texts, so they are part of the protocol.
@@ -208,7 +208,6 @@ class Admit(Event):
     Attributes:
         transfer: The name of the transfer.
         size: The bytes of the state in the sender's first process.
-        limit: The largest number of sites that the job can take.
     """
 
     kind = "admit"
@@ -217,7 +216,6 @@ class Admit(Event):
     sender: str
     transfer: str
     size: int
-    limit: int
 
     @property
     def author(self) -> str:
@@ -240,15 +238,10 @@ class Cancel(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class Enter(_SiteEvent, LinkEvent):
-    """Makes a site that holds the job's state a member, and begins another attempt. Its `Admission` posts it.
-
-    Attributes:
-        limit: The largest number of sites that the job can take.
-    """
+    """Makes a site that holds the job's state a member, and begins another attempt. Its `Admission` posts it."""
 
     kind = "enter"
     attempt: str
-    limit: int
 
 
 # The whole job.
@@ -272,19 +265,6 @@ class Resume(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Decide(Event):
-    """Settles whether a job that has left it open `splits` its batches. The `Lobby` or `Admission` posts it.
-
-    Attributes:
-        job_id: That of the job, as in `Position`.
-    """
-
-    kind = "decide"
-    job_id: int
-    splits: bool
-
-
-@dataclass(frozen=True, kw_only=True)
 class Snapshot(Event):
     """Stands for all the events that have led to `job`. `StoreClient` replaces a long log with it."""
 
@@ -292,7 +272,7 @@ class Snapshot(Event):
     job: JobJson = field(repr=False)
 
 
-SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Note, Request, Admit, Cancel, Enter, Claim, Resume, Decide)
+SITE_EVENTS = (Arrive, Vote, Call, Drop, Answer, Close, Note, Request, Admit, Cancel, Enter, Claim, Resume)
 """The events that a site may send to the relay, which keeps the roster itself and needs no snapshot."""
 
 _KINDS: dict[str, type[Event]] = {each.kind: each for each in (*SITE_EVENTS, Hello, Forget, Snapshot)}

@@ -24,7 +24,6 @@ from anabranch.sites.log.events import (
     Cancel,
     Claim,
     Close,
-    Decide,
     Drop,
     Enter,
     Event,
@@ -129,7 +128,7 @@ class Commit(NamedTuple):
     arrivals: dict[str, Arrival] = {}  # noqa: RUF012
     choice: str = ""
     has_followers: bool = False
-    splits: bool | None = None
+    splits: bool = False
 
     @property
     def is_exact(self) -> bool:
@@ -213,7 +212,6 @@ class Job:
         position: Identity of the training state that the members hold.
         origin: Where their weights come from.
         members: IDs of the sites, the oldest first.
-        is_fixed: Whether the sites cannot change once they train. The job then learns nothing of their progress.
         round_trip: Longest round trip of a member to the store, in seconds.
         connections: Number of connections to each peer that a member has asked for, or 0.
         last: The latest committed round.
@@ -237,7 +235,7 @@ class Job:
         polls: The latest polls, by topic.
         notes: Those that a site may have yet to read, by topic.
         start_sites: Number of sites for which the first round waits.
-        splits: Whether the sites divide each batch, or None while that is left to the second site.
+        splits: Whether the sites divide each batch.
     """
 
     attempt: str = ""
@@ -247,7 +245,6 @@ class Job:
     position: Position = Position(0, 0, 0)  # noqa: RUF009
     origin: Origin = Origin()  # noqa: RUF009
     members: list[str] = field(default_factory=list)
-    is_fixed: bool = False
     round_trip: float = 0.0
     connections: int = 0
     last: Commit | None = None
@@ -271,7 +268,7 @@ class Job:
     polls: dict[str, Poll] = field(default_factory=dict)
     notes: dict[str, Noted] = field(default_factory=dict)
     start_sites: int = 1
-    splits: bool | None = None
+    splits: bool = False
 
     @classmethod
     def from_log(cls, log: bytes, start: "Job | None" = None) -> "Job":
@@ -311,7 +308,7 @@ class Job:
     @property
     def has_progress(self) -> bool:
         """Whether the job has completed rounds that would be lost if it began again from untrained weights."""
-        return self.position.round > 0 and not (self.is_finished or self.is_fixed)
+        return self.position.round > 0 and not self.is_finished
 
     def get_norm(self, arrival: Arrival) -> float:
         """Return the size of the recent updates of the weights that `arrival` changes, or 0 if there were none."""
@@ -352,8 +349,6 @@ class Job:
                 return replace(self, polls=self.polls | {event.topic: self.polls[event.topic]._replace(is_closed=True)})
             case Note() if event.site in self.members:
                 return replace(self, notes=add_note(self.notes, event))
-            case Decide(job_id=self.position.job_id) if self.attempt and self.splits is None:
-                return replace(self, splits=event.splits)
             # A newcomer has checked its links to the members of one group, and must check them again for the next.
             case Request(group=self.group) if self._is_newcomer(event.site):
                 link = {"round_trip": event.round_trip, "connections": float(event.connections)}
@@ -376,7 +371,7 @@ class Job:
                 return replace(self, expected=0)
             case Drop(attempt=self.attempt):
                 return self._drop(event)
-            case Enter(attempt=self.attempt) if self._has_room(event.site, event.limit):
+            case Enter(attempt=self.attempt) if not self._has_namesake(event.site):
                 # The other candidates have yet to show that they reach the new member.
                 job = replace(self, members=[*self.members, event.site], candidates={})
                 job = replace(job, transfers=_without(self.transfers, event.site))
@@ -400,7 +395,7 @@ class Job:
         is_busy = any(transfer.sender == event.sender for transfer in self.transfers.values())
         if is_busy or event.sender not in self.members or site not in self.candidates:
             return self
-        if not self._has_room(site, event.limit - len(self.transfers)):  # Each receiver will take a place.
+        if self._has_namesake(site):
             return self
         link = self.candidates[site]
         round_trip = max(self.round_trip, link["round_trip"])
@@ -416,8 +411,8 @@ class Job:
             failures = 0
         return replace(self._remove(reasons, is_link=is_link), failures=failures)._retry(event)
 
-    def _has_room(self, site: str, limit: int) -> bool:
-        return len(self.members) < limit and get_name(site) not in map(get_name, self.members)
+    def _has_namesake(self, site: str) -> bool:
+        return get_name(site) in map(get_name, self.members)
 
     def _remove(self, reasons: dict[str, str], *, is_link: bool) -> "Job":
         """Return the job without the members and the receivers in `reasons`, and without their transfers."""
@@ -453,9 +448,9 @@ class Job:
         accepted = [arrival for arrival, weight in zip(arrivals, weights, strict=True) if weight]
         by_site = dict(zip(self.members, weights, strict=True))
         messages = dict(zip(self.members, arrivals, strict=True))
-        splits = bool(self.splits) if len(self.members) > 1 else self.splits
+        has_newcomer = bool(self.transfers)
         last = Commit(
-            self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, bool(self.transfers), splits
+            self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, has_newcomer, self.splits
         )
         contributions = {get_name(site): last.arrivals[site] for site, weight in by_site.items() if weight}
         origin, number, history = self.position
@@ -470,7 +465,6 @@ class Job:
             position=Position(origin, number + 1, len(self.members) << HASH_BITS | digest),
             members=[] if is_finished else self.members,
             last=last,
-            splits=splits,
             is_finished=is_finished,
             norm=remember_norm(self.get_norm(arrivals[0]), accepted),
             expected=0,

@@ -120,7 +120,7 @@ class JobMonitor:
             "checkpoint_age": _find_least(rows, "checkpoint_age"),
             "backup_age": _find_least(rows, "backup_age"),
             "members": len(members),
-            "options": _read_options(definition, job.last.choice if job.last else "", splits=bool(job.splits)),
+            "options": _read_options(definition, job.last.choice if job.last else "", splits=job.splits),
             "sites": rows,
             "balanced_batches": {} if job.splits else suggest_batches(present),
             "gain": self._describe_gain(job, heartbeats),
@@ -261,7 +261,7 @@ def _describe_site(
         state = _describe_outsider(job, of_site[0])
     elif is_silent:
         state = "silent"
-    elif status.stalled and not job.is_fixed:  # Those sites wait for each other inside a step.
+    elif status.stalled:
         state = STALLED
     elif missing := _to_number(status.missing):
         state = f"waits for {missing:.0f} more to join"

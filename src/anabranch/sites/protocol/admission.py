@@ -29,7 +29,6 @@ from anabranch.sites.log.events import (
     Admit,
     Cancel,
     Claim,
-    Decide,
     Drop,
     Enter,
     LinkEvent,
@@ -388,10 +387,8 @@ class Admission:
             members=members,
             lineage=f"{self._site} {position.round}",
             start_sites=settings.start_sites,
-            splits=settings.definition.splits,
+            splits=bool(settings.definition.splits),
         )
-        if claimed.splits is None and self._is_in(job):  # The site's checkpoint is older than the decision.
-            claimed = replace(claimed, splits=job.splits)
         if job.has_progress and not self._is_in(job):
             self.warn(
                 "replaced",
@@ -429,7 +426,7 @@ class Admission:
         same_name = [member for member in job.members if get_name(member) == get_name(self._site)]
         # An outsider may misjudge, so it leaves the members to each other as long as one of them is alive.
         dropped = failed if len(failed) == len(job.members) else {n: failed[n] for n in same_name if n in failed}
-        if job.settings_hash == self._settings.digest and not job.is_fixed:
+        if job.settings_hash == self._settings.digest:
             dropped |= {member: _REPLACED for member in same_name if self._client.get_heartbeat(member).status.stalled}
         if dropped:
             self._client.post(Drop(attempt=job.attempt, sites=dropped))
@@ -437,8 +434,7 @@ class Admission:
         if (conflict := self._find_conflict(job)) is not None:
             is_name = job.settings_hash == self._settings.digest and bool(same_name)
             witnesses = [self._client.get_heartbeat(member) for member in (same_name if is_name else job.members)]
-            is_alive = [heartbeat.beats > 2 and heartbeat.silence <= 0 for heartbeat in witnesses]
-            is_certain = all(is_alive) if job.is_fixed else any(is_alive)
+            is_certain = any(heartbeat.beats > 2 and heartbeat.silence <= 0 for heartbeat in witnesses)
             return self._refuse(job, conflict) if conflict and is_certain else ("pending", "")
         is_current = self.may_enter(job, self._site)
         is_newer = self._compare_weights(job) == "replace"
@@ -451,12 +447,9 @@ class Admission:
             return self._claim(job)
         if obstacle := self._back_off(job):
             return "outside", obstacle
-        if job.splits is None and (splits := self._settings.definition.splits) is not None:
-            self._client.post(Decide(job_id=job.position.job_id, splits=splits))
-            return "pending", ""
         size = self._settings.site_size
         if is_current:
-            entry = Enter(attempt=job.attempt, site=self._site, limit=self._settings.max_members)
+            entry = Enter(attempt=job.attempt, site=self._site)
             self._client.post_together(self._with_link(entry), size)
             return "pending", ""
         if self._site not in job.candidates:
@@ -506,17 +499,15 @@ class Admission:
             return describe_unrelated(self.weights, Weights.of(job), fresh_start)
         if is_of_other_job and (problem := self.recovery.find_other_data(job.members)) is not None:
             return problem
-        if len(job.members) >= settings.max_members:
-            return f"the job has its {len(job.members)} sites, and its strategy cannot take more. Use diloco instead"
         return None
 
     def _compare_definition(self, job: Job) -> str | None:
         """Return how this site differs from the definition of `job`, "" if it does not, or None until that is read."""
-        occasion = (job.definition, bool(job.members), job.splits)
+        occasion = (job.definition, bool(job.members))
         if self._comparison[0] != occasion:
             if (text := self._client.get_definition(job.definition)) is None:
                 return None
-            difference = self._settings.describe_difference(text, is_running=bool(job.members), splits=job.splits)
+            difference = self._settings.describe_difference(text, is_running=bool(job.members))
             self._comparison = (occasion, difference)
         return self._comparison[1]
 
@@ -648,8 +639,7 @@ class Admission:
             return
         name = f"{_REFUSAL}{site} {job.get_setback(site).times}"
         self._refusals[name] = reason
-        limit = self._settings.max_members
-        self._client.post(Admit(group=job.group, site=site, sender=self._site, transfer=name, size=0, limit=limit))
+        self._client.post(Admit(group=job.group, site=site, sender=self._site, transfer=name, size=0))
         self._post_refusal(name)
 
     def _post_refusal(self, transfer: str) -> None:

@@ -30,16 +30,12 @@ _A_MOMENT = "the job's definition"
 
 
 class DefinedJob(NamedTuple):
-    """An unfinished job, as its coordinator knows it. `is_running` tells whether any of its members is alive.
-
-    `splits` is that of the `Job`.
-    """
+    """An unfinished job, as its coordinator knows it. `is_running` tells whether any of its members is alive."""
 
     definition: JobDefinition
     position: Position
     is_running: bool
     rollbacks: str = ""
-    splits: bool | None = None
 
     def has_later_plan(self, position: Position | None, rollbacks: str) -> bool:
         """Return whether the job has gone back or changed its plan since a site's state."""
@@ -162,7 +158,7 @@ class Lobby:
                     return None
                 elif text := client.get_definition(job.definition):
                     definition = JobDefinition.parse(text)
-                    return DefinedJob(definition, job.position, is_running, job.origin.rollbacks, job.splits)
+                    return DefinedJob(definition, job.position, is_running, job.origin.rollbacks)
                 elif client.clock - unread_since > GRACE_TIMEOUTS * client.timeout:
                     raise make_definition_error("the coordinator does not have it")
             seconds = waited.read()

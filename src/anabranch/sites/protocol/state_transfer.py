@@ -104,8 +104,6 @@ class StateTransfer:
         job = self._client.job
         if job is None or self._site not in job.members or self.is_sending or self._client.is_unreachable:
             return ""
-        if len(job.members) + len(job.transfers) >= self._settings.max_members:
-            return ""
         for site in self._admission.list_waiting(job):
             if is_idle or job.choose_sender(site) == self._site:
                 return site

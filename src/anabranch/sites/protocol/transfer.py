@@ -254,7 +254,6 @@ class StateSender:
                     sender=settings.site,
                     transfer=self.name,
                     size=self._size,
-                    limit=settings.max_members,
                 )
                 client.post(event)
             client.refresh()
