@@ -155,7 +155,6 @@ ALIASES = {
     "strategies.sync.last_bits": "anabranch.job.last_bits",
     "strategies.sync.model_meaning": "anabranch.job.model_meaning",
     "strategies.sync.opening": "anabranch.job.opening",
-    "strategies.sync.round_work": "anabranch.job.round_work",
     "strategies.sync.shared_settings": "anabranch.job.shared_settings",
     "strategies.sync.site_mean": "anabranch.job.site_mean",
     "strategies.sync.site_state": "anabranch.job.site_state",

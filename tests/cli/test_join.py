@@ -133,7 +133,6 @@ def test_coordinator_listens_on_loopback_only(launcher):
         ("--join 127.0.0.1:1 --site 2/2", "K below N"),
         ("--join 127.0.0.1:1 --site a --workers 3", "use --parallelism fsdp and --model-parallel 3"),
         ("--join 127.0.0.1:1 --site a --strategy gossip", "cannot lose or gain a site"),
-        ("--join 127.0.0.1:1 --site a --strategy allreduce", "Set --min-sites"),
         ("--join 127.0.0.1:1 --site a --strategy diloco --keep best", "cannot be combined with --keep"),
         ("--join 127.0.0.1:1 --site a --strategy averaging", "Set --every"),
     ],

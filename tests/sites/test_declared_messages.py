@@ -28,9 +28,9 @@ SENT = {
     "call": {"attempt": "1", "site": "a#1"},
     "drop": {"attempt": "1", "sites": {"b#2": "it fell silent"}},
     "request": {"group": "1", "site": "a#1", "turn": 1, **LINK},
-    "admit": {"group": "1", "site": "b#2", "sender": "a#1", "transfer": "t", "size": 8, "limit": 9},
+    "admit": {"group": "1", "site": "b#2", "sender": "a#1", "transfer": "t", "size": 8},
     "cancel": {"transfer": "t", "reason": "why", "is_link": False},
-    "enter": {"attempt": "1", "site": "a#1", "limit": 9, **LINK},
+    "enter": {"attempt": "1", "site": "a#1", **LINK},
     "claim": {"attempt": "1", "job": JOB, **LINK},
     "resume": {"attempt": "1"},
 }

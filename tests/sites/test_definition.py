@@ -102,7 +102,7 @@ def test_site_is_refused_at_a_store_that_another_version_uses(key, version, tmp_
 
 
 def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_path):
-    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "7"
+    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "8"
     assert Job.from_log(store.get("log 2")).has_progress
     with pytest.raises(Malformed, match="another version of the protocol"):
         parse_message(json.dumps({"type": "settings", "digest": "h", "text": "{}"}))

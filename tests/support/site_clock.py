@@ -2,7 +2,7 @@
 
 import threading
 
-from anabranch.job.round_work import RoundWork
+from anabranch.job.job_steps import RoundWork
 from anabranch.sites import Membership
 from anabranch.sites.protocol.exchange import Exchanger
 

@@ -1,11 +1,15 @@
-"""The advice if fewer sites or `auto` would reach the same loss sooner, by the rule in `sync/choice.py`."""
+"""The advice if fewer sites or `auto` would end sooner, by the rule in `sync/choice.py`, and the user's consent."""
 
 import math
 import statistics
+import time
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
 
-from anabranch.sites import Arrival, fit_costs, get_name, get_size
+from anabranch.errors import StorageError, flag
+from anabranch.hosted.site import HostedSite
+from anabranch.sites import Arrival, Commit, Membership, fit_costs, get_name, get_size
 from anabranch.strategies.sync.choice import (
     Choice,
     Conditions,
@@ -15,7 +19,7 @@ from anabranch.strategies.sync.choice import (
     predict_step_seconds,
 )
 from anabranch.utils.formatting import format_bit_rate
-from anabranch.utils.launch_info import HOST
+from anabranch.utils.launch_info import HOST, is_hosted
 
 _UNEQUAL_PACE = 0.75
 _SPEED_STEP = 2
@@ -26,6 +30,7 @@ _LASTING_SECONDS = 30.0
 _LITTLE_GAIN = 0.5  # of the gain that the sites would have if their rounds were free
 _WORTHWHILE = 1.1
 _LASTING_ROUNDS = 5
+_LOOK_SECONDS = 0.5
 
 
 class Surplus(NamedTuple):
@@ -205,3 +210,54 @@ def explain_no_gain(conditions: Conditions, choice: Choice, arrivals: Mapping[st
         f"{format_bit_rate(conditions.bytes_per_second)} and {conditions.latency:.2g} s of latency per round. A larger "
         "batch or a longer run would gain more."
     )
+
+
+class Consent:
+    """The consent as the site with that `membership` knows it. It `is_named` if the site was started with `auto`.
+
+    `anabranch host --strategy auto` leaves a note in the host's folder. Only the oldest member's proposals count, which
+    the host need not be. So it shows its consent to the others.
+    """
+
+    def __init__(self, membership: Membership, *, is_named: bool) -> None:
+        self._membership = membership
+        self._hosted = HostedSite.read() if is_hosted() else None
+        self._is_named = is_named
+        self._looks_at = 0.0
+
+    @property
+    def remedy(self) -> str:
+        """The sentence that tells the user how to consent."""
+        if self._hosted:
+            return "To change the running job, run `anabranch host --strategy auto` in this folder."
+        return f"To change to that, resume the job with {flag('strategy', 'auto')}."
+
+    def is_mine_to_give(self, commit: Commit) -> bool:
+        """Return whether this site's user decides on the strategy of the job that has made `commit`."""
+        if self._hosted:
+            return self._hosted.is_first
+        return next(iter(commit.arrivals)) == self._membership.settings.site
+
+    def is_given(self) -> bool:
+        """Return whether the user of any member has consented."""
+        board = self._membership.board
+        if time.monotonic() >= self._looks_at:
+            self._looks_at = time.monotonic() + _LOOK_SECONDS
+            if self._is_named or self._read_note() == "auto":
+                board.allow_auto()
+        return board.is_auto_allowed()
+
+    def remember(self) -> None:
+        """Store that the job has changed, in case this site takes it over with an earlier checkpoint."""
+        self._write_note("auto")
+
+    def _read_note(self) -> str | None:
+        note = self._hosted.read_consent() if self._hosted else None
+        if note is None:  # The launcher learns from it that this job can change.
+            self._write_note("exact")
+        return note
+
+    def _write_note(self, consent: Literal["exact", "auto"]) -> None:
+        if self._hosted and self._membership.processes.rank == 0:
+            with suppress(StorageError):  # A full disk is no reason to end a job.
+                self._hosted.write_consent(consent)

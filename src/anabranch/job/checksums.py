@@ -1,7 +1,7 @@
 """The few numbers by which sites compare their updates and their common weights, without sending them."""
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -10,7 +10,8 @@ from torch import Tensor
 
 from anabranch.comm.compression.codec import uses_numba
 from anabranch.kernels.checksums import summarize_values
-from anabranch.sites import Layout
+from anabranch.sites import Layout, Membership, Position, hash_text
+from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.sync.rate_factor import compute_norm
 
 _CHECKSUMS = 128  # They fit into the first packets of a connection that has been idle.
@@ -19,6 +20,52 @@ _PROJECTIONS = 4
 _LARGEST = 1e30
 _PIECE = 1 << 22  # Converting more elements at once would need much memory.
 _LEAST_FOR_KERNEL = 1 << 20  # elements. Fewer would take long to make up for loading Numba.
+
+
+class CommonWeights:
+    """The global weights among the live `tensors` of a task, which have those `roles` and that `layout`."""
+
+    def __init__(
+        self, membership: Membership, tensors: Mapping[str, Tensor], roles: TensorRoles, layout: Layout | None
+    ) -> None:
+        self._membership = membership
+        self._tensors = tensors
+        self._roles = roles
+        self._layout = layout
+        self._expected: tuple[Position | None, list[float]] = (None, [])
+
+    @property
+    def fragments(self) -> list[Tensor]:
+        """The part of them that this process holds."""
+        return self._roles.list_global_weights(self._tensors)
+
+    @property
+    def is_noted(self) -> bool:
+        """Whether they have been sampled since the last round."""
+        return self._expected[0] == self._membership.position
+
+    def sample(self) -> tuple[list[float], float, bool]:
+        """Return their checksums and mean square, and whether they have changed since the last sample of this round."""
+        position = self._membership.position
+        sample, mean_square = sample_weights(self.fragments, position.round, self._layout)
+        has_changed = self.is_noted and self._expected[1] != sample
+        self._expected = (position, sample)
+        return sample, mean_square, has_changed
+
+    def identify(self, fragments: Sequence[Tensor]) -> str:
+        """Return 12 hexadecimal digits for any weights, however a site shards them. Collective."""
+        sums = self.add_over_shards(*sample_weights(fragments, 0, self._layout)[0])
+        # The order of an addition changes only the last digits.
+        return self._membership.processes.broadcast_text(hash_text(" ".join(f"{x:z.5e}" for x in sums))[:12])
+
+    def add_over_shards(self, *numbers: float, is_by_position: bool = False) -> list[float]:
+        """Return the sums of the `numbers` over the processes that shard the model.
+
+        Those that are taken `is_by_position` in the whole model add up only if the layout is known.
+        """
+        processes = self._membership.processes
+        is_additive = processes.has_shards and (self._layout or not is_by_position)
+        return processes.sum(*numbers) if is_additive else list(numbers)
 
 
 class Sums(NamedTuple):

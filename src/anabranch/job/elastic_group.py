@@ -19,15 +19,13 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.errors import DivergedError
-from anabranch.job.checksums import Sums, compute_sums, sum_weights
+from anabranch.job.checksums import CommonWeights, Sums, compute_sums, sum_weights
 from anabranch.job.closing import Closing
-from anabranch.job.common_weights import CommonWeights
 from anabranch.job.embedding_rows import EmbeddingRows
 from anabranch.job.handover import Handover
 from anabranch.job.interruption import Interruption
-from anabranch.job.job_steps import JobSteps, Work
+from anabranch.job.job_steps import JobSteps, RoundWork, Work
 from anabranch.job.joint_stopping import JointStopping, get_criterion
-from anabranch.job.round_work import RoundWork
 from anabranch.job.site_loop import SiteLoop, StepOwner
 from anabranch.job.site_mean import SiteMean
 from anabranch.job.site_state import SiteState
@@ -335,12 +333,6 @@ class ElasticGroup:
         proposal = self.complete_proposal(proposal, span, len(x), compute_sums(x))
         stage()
         return self.submit(proposal)
-
-    def finish_round(self, pending: Round) -> tuple[Any, float]:
-        """Return the result of a round of `start_round`, and the mean weight of its members."""
-        result, weight = self.wait_for_commit(pending)
-        self.accept_round(pending, weight)
-        return result, weight
 
     # The stages of any round.
 

@@ -109,7 +109,8 @@ class SiteMean:
         assert self._pending is not None
         staged, pending = self._pending
         self._pending = None
-        outcome, weight = self._group.finish_round(pending)
+        outcome, weight = self._group.wait_for_commit(pending)
+        self._group.accept_round(pending, weight)
         mean = RoundMean(outcome, staged, self._span, self._codec, self._group.membership.processes)
         mean.store(weight)
         self._group.end_mean(staged.host, self._span)

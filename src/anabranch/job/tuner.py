@@ -19,8 +19,7 @@ import torch
 
 from anabranch.comm.compression import NONE, make_codec
 from anabranch.errors import UsageError, flag
-from anabranch.job.advice import SlowLinkWatch, SurplusWatch, explain_no_gain
-from anabranch.job.consent import Consent
+from anabranch.job.advice import Consent, SlowLinkWatch, SurplusWatch, explain_no_gain
 from anabranch.job.contribution import Stepper
 from anabranch.job.elastic_group import ElasticGroup
 from anabranch.job.review import PACKET_BYTES, RECENT_SAMPLES, Review, estimate_round_trip, measure_round

@@ -1,27 +1,37 @@
 """The patches with which an unedited trainer of transformers or Lightning gets a `SpreadCallback`, and resumes.
 
 They use `functools.wraps`, because some tools read a trainer's source or signature.
+
+The sites synchronize only the layers that train at first, and a check ends long before a callback unfreezes others. So
+as its last act, it calls the hooks for the later epochs and steps. It calls only those whose class mentions freezing,
+since others may sample, upload or take minutes.
 """
 
 import inspect
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, NoReturn
 
 from anabranch.hosted.interrupts import PatientHandler
 from anabranch.hosted.site import HostedSite, process
-from anabranch.launcher import unfreezing
 from anabranch.utils.status import announce
 
 Refuse = Callable[[str], NoReturn]
 
 _SEARCH = "{} trains several times with other settings, which sites cannot share. Run it alone, and host the best."
+_SECONDS = 5.0
+_MAX_EPOCHS = 1000
+_WORDS = ("requires_grad", "freez")
+
+Moment = tuple[str, object, Callable[[], object]]
+"""The words for a time in the training, the owner of a hook, and a function that calls that as if it were the time."""
 
 
 class _Terminated(KeyboardInterrupt):
@@ -55,7 +65,7 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
         if hosted.check:
             self.args.output_dir = hosted.move_output(self.args.output_dir)
             self.args.eval_on_start = False
-            moments = partial(unfreezing.iter_trainer_moments, self)
+            moments = partial(iter_trainer_moments, self)
             process.end_check = partial(_refuse_unfreezing, refuse, self.model, lambda: [self.optimizer], moments)
             setattr(self, LOG_SAVE_EVALUATE, lambda *_, **__: None)
             return train(self, None, trial, *args, **rest)
@@ -104,7 +114,7 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         for each in self.callbacks:
             epoch = each.unfreeze_backbone_at_epoch if isinstance(each, package.callbacks.BackboneFinetuning) else -1
             if 0 <= epoch < (self.max_epochs or 0):
-                refuse(unfreezing.describe_unfreezing(each, f"in epoch {epoch}"))
+                refuse(describe_unfreezing(each, f"in epoch {epoch}"))
         call = signature.bind(self, *args, **keywords)
         own_checkpoint = call.arguments.get("ckpt_path")
         if not any(isinstance(each, SpreadCallback) for each in self.callbacks):
@@ -113,7 +123,7 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
         if hosted.check:
             _silence_lightning(self, package, hosted)
             call.arguments["ckpt_path"] = None
-            moments = partial(unfreezing.iter_lightning_moments, self, self.max_epochs)
+            moments = partial(iter_lightning_moments, self, self.max_epochs)
             module = call.arguments["model"]
             process.end_check = partial(_refuse_unfreezing, refuse, module, lambda: self.optimizers, moments)
         else:
@@ -131,7 +141,7 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
 def _refuse_unfreezing(
     refuse: Refuse, module: Any, optimizers: Callable[[], Any], iter_moments: Callable[[int], Any], steps: int
 ) -> None:
-    if problem := unfreezing.find_unfreezing(module, optimizers, iter_moments(steps)):
+    if problem := find_unfreezing(module, optimizers, iter_moments(steps)):
         refuse(problem)
 
 
@@ -211,3 +221,79 @@ def _saving_on_sigterm() -> Iterator[None]:
         raise SystemExit(128 + signal.SIGTERM) from None
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def describe_unfreezing(owner: object, when: str) -> str:
+    """Return the refusal of a job in which `owner` unfreezes layers at the time `when`."""
+    return (
+        f"{type(owner).__name__} would unfreeze layers {when}, but the sites synchronize only those that train from "
+        "the start. Let those layers train from the start, with a rate of 0 until then. Or give each phase a trainer "
+        "of its own."
+    )
+
+
+def find_unfreezing(module: Any, optimizers: Callable[[], Sequence[Any]], moments: Iterable[Moment]) -> str:
+    """Go through the `moments`, and return a refusal if the `optimizers` then train more of `module`, or else ""."""
+
+    def list_trained() -> set[int]:
+        groups = [group for optimizer in optimizers() for group in optimizer.param_groups]
+        return {id(p) for group in groups for p in group["params"] if p.requires_grad}
+
+    trained = list_trained()
+    deadline = time.monotonic() + _SECONDS
+    for when, owner, call in moments if {id(p) for p in module.parameters()} - trained else ():
+        with suppress(Exception):  # It may need a metric or a batch.
+            call()
+        if list_trained() - trained:
+            return describe_unfreezing(owner, when)
+        if time.monotonic() > deadline:
+            break
+    return ""
+
+
+def iter_lightning_moments(trainer: Any, epochs: int | None, steps: int) -> Iterator[Moment]:
+    """Yield the `epochs` of Lightning's `trainer`, if it has a limit on those, and then its `steps`."""
+    module = trainer.lightning_module
+    owners: list[tuple[Any, Any]] = [(x, (trainer, module)) for x in trainer.callbacks] + [(module, ())]
+    owners = [(owner, arguments) for owner, arguments in owners if _mentions_freezing(owner)]
+    progress = trainer.fit_loop.epoch_progress.current
+    for epoch in range(epochs if epochs and epochs > 0 else min(steps, _MAX_EPOCHS)) if owners else ():
+        progress.processed = epoch
+        progress.completed = epoch
+        for owner, arguments in owners:
+            for hook in (owner.on_train_epoch_start, owner.on_train_epoch_end):
+                yield f"in epoch {epoch}", owner, partial(hook, *arguments)
+    for step in range(steps) if owners else ():
+        trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
+        for owner, arguments in owners:
+            yield f"at step {step:,}", owner, partial(owner.on_train_batch_start, *arguments, None, step)
+            yield f"at step {step:,}", owner, partial(owner.on_train_batch_end, *arguments, None, None, step)
+
+
+def iter_trainer_moments(trainer: Any, steps: int) -> Iterator[Moment]:
+    """Yield the later epochs of transformers' `trainer`, and then its `steps`."""
+    state = trainer.state
+    state.max_steps = steps
+    owners = list(filter(_mentions_freezing, trainer.callback_handler.callbacks))
+    objects = {"model": trainer.model, "optimizer": trainer.optimizer, "lr_scheduler": trainer.lr_scheduler}
+
+    def iter_calls(when: str, *names: str) -> Iterator[Moment]:
+        for owner in owners:
+            for name in names:
+                yield when, owner, partial(getattr(owner, name), trainer.args, state, trainer.control, **objects)
+
+    for epoch in range(min(state.num_train_epochs, _MAX_EPOCHS)) if owners else ():
+        state.epoch = float(epoch)
+        yield from iter_calls(f"in epoch {epoch}", "on_epoch_begin", "on_epoch_end")
+    for step in range(steps) if owners else ():
+        state.global_step = step
+        yield from iter_calls(f"at step {step:,}", "on_step_begin", "on_step_end")
+
+
+def _mentions_freezing(owner: object) -> bool:
+    """Return whether the code of the class of `owner` does, apart from the bases that all modules have."""
+    kinds = [kind for kind in type(owner).__mro__ if not kind.__module__.startswith("torch.")]
+    kinds = [kind for kind in kinds if kind.__name__ != "LightningModule"]
+    codes = [getattr(value, "__code__", None) for kind in kinds for value in vars(kind).values()]
+    names = [name for code in codes if isinstance(code, CodeType) for name in code.co_names]
+    return any(word in name.lower() for name in names for word in _WORDS)

@@ -753,7 +753,7 @@ def watch_hosted_loop(replica: Spread) -> None:
     """Let the loop of `replica`, which a launcher has started, clip the sites' mean and learn of an early save."""
     from anabranch.hosted.site import process
     from anabranch.loop.site.clipping import Clipping  # A loop without the launcher needs neither.
-    from anabranch.loop.site.early_saves import EarlySaves
+    from anabranch.loop.site.unshared import EarlySaves
 
     setup = replica._setup
     progress = replica._progress

@@ -1,11 +1,11 @@
-"""The detection of optimizers and parameters that a site uses, although `spread` does not know them."""
+"""The detection of what a site does not share: optimizers and parameters unknown to `spread`, and early saves."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from weakref import WeakSet
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -13,6 +13,8 @@ from anabranch.hosted.check_report import CheckReport
 from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
+
+_MAX_DEPTH = 4
 
 
 def _report(finding: str) -> None:
@@ -97,3 +99,35 @@ def watching_unshared(module: nn.Module, known: Sequence[Optimizer]) -> Iterator
         yield
     finally:
         _watches.remove(watch)
+
+
+class EarlySaves:
+    """The record of the files in which a script has saved `module`."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._shapes = {tuple(p.shape) for p in module.parameters() if p.requires_grad}
+        self._step: int | None = None  # of the last save, if that had local weights
+
+    def note(self, content: object, local_step: int | None) -> None:
+        """Note that the script saves `content`, at a `local_step` if this site then has weights of its own."""
+        if self._shapes <= set(_iter_shapes(content, _MAX_DEPTH)):
+            self._step = local_step
+
+    def report(self) -> None:
+        """Tell the user if the last such file lacks the last round."""
+        if self._step is not None:
+            notice(
+                f"The script has last saved its model at step {self._step:,}, before the last round of local steps. "
+                "That file has only this site's own weights, and not the job's result. Save after replica.finish(), "
+                "or inside `with replica.synchronized():`. If spread gets `steps`, the last step has that round."
+            )
+
+
+def _iter_shapes(content: object, depth: int) -> Iterator[tuple[int, ...]]:
+    if isinstance(content, Tensor):
+        yield tuple(content.shape)
+    elif isinstance(content, nn.Module):
+        yield from (tuple(p.shape) for p in content.parameters())
+    elif depth and isinstance(content, Mapping | list | tuple):
+        for each in content.values() if isinstance(content, Mapping) else content:
+            yield from _iter_shapes(each, depth - 1)
