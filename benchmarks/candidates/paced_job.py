@@ -26,6 +26,7 @@ class Job(NamedTuple):
 
     A plain loop replaces the Trainer if it `is_loop`. A process that `is_busy` calls small operators instead of
     sleeping, as a model does whose GPU waits for Python. DDP has that many `ranks`, and may have a `hook` for bfloat16.
+    A job that `is_half` runs under autocast. Its weights and gradients stay in float32, as those of a LoRA do.
     """
 
     weights: int = 40_000_000
@@ -37,6 +38,7 @@ class Job(NamedTuple):
     is_busy: bool = False
     ranks: int = 1
     hook: bool = False
+    is_half: bool = False
 
 
 class Device:
@@ -121,6 +123,7 @@ def train_with_trainer(job: Job, data: list[dict[str, Tensor]]) -> list[float]:
         save_strategy="no",
         report_to="none",
         use_cpu=True,
+        bf16=job.is_half,
         disable_tqdm=True,
         ddp_backend="gloo" if job.ranks > 1 else None,
         ddp_find_unused_parameters=False,
@@ -144,7 +147,9 @@ def train_in_loop(job: Job, data: list[dict[str, Tensor]], *, is_site: bool) -> 
         loader = replica.prepare(loader)
     ends = list[float]()
     for number, batch in enumerate(loader, 1):
-        (model(**batch)["loss"] / accumulation).backward()
+        with torch.autocast("cpu", enabled=job.is_half):
+            loss = model(**batch)["loss"]
+        (loss / accumulation).backward()
         if number % accumulation:
             continue
         if is_site:

@@ -144,6 +144,7 @@ def run_on_hosts(run: Run, link: Link, watch: Callable[[Hosts], object] = lambda
         if not all(map(Path.exists, files)):
             raise SystemExit(f"{run} failed:\n{(hosts.folder / 'log.log').read_text(encoding='utf-8')}")
         losses, times, curves = zip(*(json.loads(path.read_text(encoding="utf-8")) for path in files), strict=True)
-        choices = ["", *(Choice(**entry["choice"]).flags for entry in read_rounds(hosts) if "choice" in entry)]
+        chosen = [entry["choice"] for entry in read_rounds(hosts) if "choice" in entry]
+        choices = ["", *(Choice(*(each[name] for name in Choice._fields)).flags for each in chosen)]
         start = max if run.library == "Flower" else min  # Its sites do not wait until all have the initial weights.
         return summarize(losses[0], times, curves, launched, start)._replace(choice=choices[-1])

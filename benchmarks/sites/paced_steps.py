@@ -38,11 +38,11 @@ from harness.sites import Hosts, open_hosts
 
 _PLAIN_STEPS = 6  # of one machine and of DDP, which are steady from their third
 _CHECK_STEPS = 20  # The check of `host` should take no longer than a run of these.
-_SETTLED_STEPS = {"allreduce": 10, "auto": 14}
+_SETTLED_STEPS = {"allreduce": 10, "auto": 14, "": 14}
 
 
 class Row(NamedTuple):
-    """A `job` on that many `sites` with links of `mbit`. One of them `is_busy`, or none."""
+    """A `job` on that many `sites` with links of `mbit`. One may be busy. An empty `strategy` is the default."""
 
     title: str
     job: Job = Job()
@@ -54,7 +54,9 @@ class Row(NamedTuple):
 
 
 ROWS = {
-    "uncompressed": Row("40M weights, 4 s, `allreduce`", strategy="allreduce"),
+    "uncompressed": Row("40M weights, 4 s, in float32", strategy=""),
+    "half": Row("40M weights, 4 s, in half precision", Job(is_half=True), strategy=""),
+    "half-auto": Row("the same with `auto`", Job(is_half=True), has_ddp=False),
     "gigabit": Row("40M weights, 4 s"),
     "loop": Row("the same in a plain loop", Job(is_loop=True), has_ddp=False),
     "busy": Row("the same with a busy site", is_busy=True, has_ddp=False),
@@ -93,7 +95,8 @@ def start_job(hosts: Hosts, job: Job, row: Row | None) -> list[int]:
         commands = [make_command(rank, str(rank), hosts.coordinator) for rank in range(job.ranks)]
         return [start_command(hosts, job.ranks - 1 - rank, command) for rank, command in enumerate(commands)]
     commands = [make_command(site, "site", is_busy=row.is_busy and site == 1) for site in range(row.sites)]
-    return start_hosted(hosts, commands, ["--send-nothing", "--strategy", row.strategy])
+    strategy = ["--strategy", row.strategy] if row.strategy else []
+    return start_hosted(hosts, commands, ["--send-nothing", *strategy])
 
 
 def measure(job: Job, row: Row | None, rig: Path | None, mbit: float, log: Path) -> dict[str, Any]:
@@ -126,7 +129,8 @@ def measure_row(name: str, options: argparse.Namespace) -> Measured:
     alone = get("one machine", job._replace(steps=_PLAIN_STEPS), None, 0, 0)["seconds"]
     shared = []
     for repeat in range(options.repeats):
-        steps = options.steps if row.strategy == "auto" and not repeat else _SETTLED_STEPS[row.strategy.split()[0]]
+        settled = _SETTLED_STEPS[row.strategy.partition(" ")[0]]
+        steps = options.steps if row.strategy == "auto" and not repeat else settled
         shared.append(get("sites", job._replace(steps=min(steps, options.steps)), row, row.mbit, repeat))
     choices = " or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared))
     ddp = {}
@@ -146,7 +150,7 @@ def format_row(row: Row, measured: Measured, has_rig: bool) -> str:
 
 def draw(rows: list[tuple[Row, Measured]], path: Path) -> None:
     """Draw the speed-ups of one job on several links."""
-    speedups = {"Anabranch": [statistics.median(measured.ratios) for _, measured in rows]}
+    speedups = {"Anabranch with auto": [statistics.median(measured.ratios) for _, measured in rows]}
     speedups |= {title: [measured.ddp[title] for _, measured in rows] for title in reversed(_DDP)}
     with styled_figure(6.4, 2.7) as figure:
         axes = figure.subplots()
@@ -172,7 +176,7 @@ def check_row(name: str, options: argparse.Namespace) -> str:
         return [sys.executable, paced_job.__file__, json.dumps(job._replace(steps=steps)), "ends.json", *arguments]
 
     def predict() -> dict[str, Any]:
-        link = ["--upload", f"{row.mbit}Mbit/s", "--latency", "0ms"]
+        link = ["--upload", f"{row.mbit}Mbit/s", "--latency", "0ms", "--strategy", row.strategy]
         command = [sys.executable, "-m", "anabranch", "check", "--json", *link, "--", *make_command(1000, "site")]
         prediction = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)["predictions"][0]
         return {key: prediction[key] for key in ("speedup", "steps", "compress")}
@@ -216,7 +220,7 @@ def main() -> None:
     if options.rig and options.ddp and measured.keys() >= set(_CHARTED):
         draw([(ROWS[name], measured[name]) for name in _CHARTED], options.out / "paced.png")
     lines = [format_row(ROWS[name], each, bool(options.rig)) for name, each in measured.items()]
-    print("\n| paced job | Mbit/s | Anabranch (range) | choice of `auto` | DDP | DDP in bfloat16 |")
+    print("\n| paced job | Mbit/s | Anabranch (range) | choice | DDP | DDP in bfloat16 |")
     print("|---|---:|---:|---|---:|---:|", *lines, sep="\n")
 
 

@@ -9,6 +9,7 @@ from sklearn.datasets import load_digits
 from time_limits import scale_timeout
 
 import anabranch
+from anabranch.job.exact_steps import ExactSteps
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -115,3 +116,17 @@ def test_patience_stops_sites_with_different_data_together(relay, strategy):
     first, second = finish([start_site(relay, name, "mlp:64-20-10", data, **options) for name, data in parts.items()])
     assert [epoch.error for epoch in first.epochs] == [epoch.error for epoch in second.epochs]
     assert len(first.epochs) < 200
+
+
+def test_default_job_takes_exact_steps_only_in_fine_tuning(relay, monkeypatch):
+    def note_step(self):
+        tasks.add(self._task.name)
+        end(self)
+
+    tasks, end = set(), ExactSteps.end
+    monkeypatch.setattr(ExactSteps, "end", note_step)
+    first = start_site(relay, "a", start_sites=2, **DBN)
+    with relay.watch() as hub:
+        wait_until(lambda: hub.job.members)
+    finish([first, start_site(relay, "b", "dbn", progress=False)])
+    assert {name.split()[0] for name in tasks} == {"fine-tuning"}

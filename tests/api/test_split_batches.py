@@ -20,7 +20,7 @@ from anabranch.cli.status import format_status
 from anabranch.errors import UsageError
 from anabranch.experiments.report.render import write_multi_run_report
 from anabranch.optim import Rule
-from anabranch.sites import Lobby, describe_balance
+from anabranch.sites import describe_balance
 from anabranch.sites.monitoring.gain_meter import GainMeter
 from anabranch.training import site_run
 from anabranch.training.run_directory import RunDirectory
@@ -234,7 +234,7 @@ def read_output(capfd):
     return " ".join(" ".join(capfd.readouterr()).split())
 
 
-def test_site_with_the_same_examples_and_no_batch_makes_the_job_split_for_good(relay, tmp_path, capfd):
+def test_job_splits_its_batches_by_default(relay, tmp_path, capfd):
     alone = Site().fit(relay, "a", **RECIPE)
     sites = {"a": Site(), "b": Site()}
     finish(start_job(relay, sites, OPEN | {"out": tmp_path / "a", "progress": True}, None, progress=True))
@@ -243,23 +243,19 @@ def test_site_with_the_same_examples_and_no_batch_makes_the_job_split_for_good(r
     assert RunDirectory(tmp_path / "a").read_config()["split_batches"] is True
 
 
-@pytest.mark.parametrize(
-    ("name", "options", "batch", "reason"),
-    [
-        ("b", {"data": OTHER_DATA}, 23, "other training examples"),
-        ("b", {"batch_size": 10}, 10, "named a batch_size"),
-        ("1/2", {}, 20, "a part of the data"),
-    ],
-)
-def test_any_other_site_adds_its_batch_and_both_mention_the_option(name, options, batch, reason, relay, capfd):
-    a, b = Site(), Site()
-    finish(start_job(relay, {"a": a, name: b}, OPEN | {"progress": True}, None, progress=True, **options))
-    assert (len(a.examples[0]), len(b.examples[0])) == (23, batch)
-    assert a.examples[0] != b.examples[0]
-    assert a.figures[-1] is None
-    output = read_output(capfd)
-    assert reason in output
-    assert (output.count("Each site adds a batch"), output.count("start a new job with split_batches")) == (2, 2)
+@pytest.mark.parametrize(("name", "options"), [("b", {"data": OTHER_DATA}), ("b", {"batch_size": 10}), ("1/2", {})])
+def test_second_site_cannot_change_the_batch_of_the_job(name, options, relay):
+    sites = finish(start_job(relay, {"a": Site(), name: Site()}, OPEN, None, **options))
+    assert 20 < len(list_examples(sites, 0)) <= 24
+
+
+@pytest.mark.parametrize("strategy", [{}, {"strategy": "auto"}])
+def test_only_auto_leaves_exact_steps_on_a_slow_link(strategy, relay, monkeypatch):
+    alone = Site().fit(relay, "a", **RECIPE)
+    site_clock.install(monkeypatch, lambda _: 200)
+    first, _ = finish(start_job(relay, {"a": Site(), "b": Site()}, OPEN | strategy, None))
+    assert torch.allclose(flatten(first.result.model), flatten(alone.result.model), 0, 1e-12) == (not strategy)
+    assert first.result.summary["strategy"] == strategy.get("strategy", "allreduce")
 
 
 def test_job_that_adds_gives_its_batch_to_a_site_that_names_none(relay):
@@ -268,7 +264,7 @@ def test_job_that_adds_gives_its_batch_to_a_site_that_names_none(relay):
     assert a.examples[0] != b.examples[0]
 
 
-def test_third_site_follows_the_decision_of_the_second(relay):
+def test_later_site_must_split_like_the_job(relay):
     sites = {"a": Site(), "b": Site()}
     futures = start_job(relay, sites, OPEN | {"start_sites": 3}, None)
     with relay.watch() as hub:
@@ -278,13 +274,6 @@ def test_third_site_follows_the_decision_of_the_second(relay):
     c = Site()
     finish([*futures, start(c.fit, relay, "c", OTHER_DATA, dtype="float64", batch_size=2)])
     assert (len(set(list_examples([*sites.values(), c], 5))), max(c.sizes)) == (22, 2)
-
-
-def test_site_that_loses_the_race_to_decide_follows_the_winner(relay, monkeypatch):
-    decide = Lobby.decide
-    monkeypatch.setattr(Lobby, "decide", lambda lobby, job, splits: decide(lobby, job, splits=not splits))
-    sites = finish(start_job(relay, {"a": Site(), "b": Site()}, OPEN, None, batch_size=5))
-    assert (len(set(list_examples(sites, 0))), max(sites[1].sizes)) == (23, 4)
 
 
 def test_first_site_that_has_trained_alone_hands_over_half_and_resumes_so(relay, tmp_path):
@@ -358,7 +347,9 @@ def test_stored_job_keeps_adding(relay, tmp_path):
     recipe = RECIPE | {"out": tmp_path / "a", "max_steps": 4}
     Site().fit(relay, "a", **recipe)
     folder = RunDirectory(tmp_path / "a")
-    folder.write_config(folder.read_config().with_options(order_site=None))  # as release 0.5 wrote it
+    folder.write_config(
+        folder.read_config().with_options(order_site=None, split_batches=None, keeps_exact=None)
+    )  # as release 0.5 wrote it
     resumed = recipe | {"resume": True, "max_steps": 12, "min_sites": 2}
     a, b = finish(start_job(relay, {"a": Site(), "b": Site()}, resumed, None))
     assert len(a.examples[11]) == len(b.examples[11]) == 22

@@ -7,6 +7,7 @@ from anabranch.comm.tensors import hash_tensors
 
 import hostcuda  # isort: skip
 
+import ctypes
 import gc
 import json
 import sys
@@ -26,6 +27,7 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import open_session
+from anabranch.loop.site.backward_clock import BackwardClock
 from anabranch.strategies.auto import Auto
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.sync.outer import should_offload
@@ -422,6 +424,19 @@ def early_site():
             scaler.update()
             steps.append(backward | {"peak": max(backward["peak"], take_counts(size)["peak"])})
     return {"steps": steps, "hashes": hash_tensors(model.parameters())}
+
+
+def timed_overlap():
+    """Return what a backward pass of 1 s hides if its gradients are complete evenly, and all at the end."""
+    clock = BackwardClock([1 << 24] * 10, torch.device("cuda"))
+    now = ctypes.c_double.in_dll(ctypes.CDLL(None), "hostcuda_milliseconds")
+    seconds = []
+    for gaps in ([100] * 10, [1000] + [0] * 9):
+        for index, gap in zip(reversed(range(10)), gaps, strict=True):
+            now.value += gap
+            clock.note_gradient(index)
+        seconds.append(clock.measure())
+    return seconds
 
 
 def fit_sharded(shape, length, **options):

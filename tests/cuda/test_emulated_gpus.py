@@ -240,22 +240,34 @@ def test_job_on_gpus_loses_a_site_and_gains_one(tmp_path):
     assert (joined["hashes"], joined["device"]) == (stayed["hashes"], "cuda")
 
 
+def train_two_sites(folder, case, **variables):
+    relay, sites = RelayCoordinator(folder), []
+    for number in map(str, range(2)):
+        command = ["timeout", str(scale_timeout(200)), f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py"]
+        job = {"COORDINATOR": relay.address, "TOKEN": relay.invite(number)["token"], "CASE": json.dumps(case)}
+        environment = make_environment(RANK=number, **job, **variables)
+        sites.append(subprocess.Popen([*command, folder, "early_site"], env=environment))
+        with relay.watch() as hub:  # The order of the sites decides how a compressed mean is rounded.
+            wait_until(lambda hub=hub: hub.job.members, 100)
+    assert [site.wait() for site in sites] == [0, 0]
+    relay.stop()
+    return json.loads((folder / "site-0.json").read_text())
+
+
+def test_sites_without_pinned_memory_reach_the_same_weights(tmp_path):
+    case = ("float32", "allreduce", 0)
+    pinned, ordinary = (train_two_sites(tmp_path, case, EARLY="1", PINNED_LIMIT=x) for x in ("999999999", "4096"))
+    assert pinned["hashes"] == ordinary["hashes"]
+
+
+def test_overlap_is_timed_by_the_gpu_and_not_by_the_launches(tmp_path):
+    even, late = run_scenarios(tmp_path, 1, ["timed_overlap"])["timed_overlap"]
+    assert (even, late) == pytest.approx((0.8, 0), abs=0.11)
+
+
 @pytest.mark.parametrize("case", [("float32", "allreduce --compress int8", 1000), ("bfloat16", "allreduce", 0)])
 def test_buckets_leave_a_gpu_during_the_backward_pass_without_waits_or_memory(case, tmp_path):
-    def train(is_early):
-        relay, sites = RelayCoordinator(tmp_path), []
-        for number in map(str, range(2)):
-            command = ["timeout", str(scale_timeout(200)), f"{ENVIRONMENT}/bin/python", HERE / "scenarios.py"]
-            job = {"COORDINATOR": relay.address, "TOKEN": relay.invite(number)["token"], "CASE": json.dumps(case)}
-            environment = make_environment(RANK=number, EARLY="1" * is_early, **job)
-            sites.append(subprocess.Popen([*command, tmp_path, "early_site"], env=environment))
-            with relay.watch() as hub:  # The order of the sites decides how a compressed mean is rounded.
-                wait_until(lambda hub=hub: hub.job.members, 100)
-        assert [site.wait() for site in sites] == [0, 0]
-        relay.stop()
-        return json.loads((tmp_path / "site-0.json").read_text())
-
-    early, late = train(is_early=True), train(is_early=False)
+    early, late = (train_two_sites(tmp_path, case, EARLY=each) for each in ("1", ""))
     assert early["hashes"] == late["hashes"]
     for sent, kept in zip(early["steps"][2:], late["steps"][2:], strict=True):
         assert sent["copied"] - kept["copied"] == pytest.approx(1 if case[0] == "float32" else 0.5, abs=0.01)

@@ -16,7 +16,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.integrations.frameworks.attachment import Attachment
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length
-from anabranch.job import tuner
+from anabranch.job import review
 from anabranch.loop.handle import get_progress
 from anabranch.models import extra_state
 from anabranch.utils import gpus
@@ -59,8 +59,8 @@ def site():
 
 def test_auto_chooses_for_the_length_on_which_the_sites_have_agreed(site, monkeypatch):
     lengths = set()
-    choose = tuner.choose
-    monkeypatch.setattr(tuner, "choose", lambda x, given: lengths.add(x.steps) or choose(x, given))
+    choose = review.choose
+    monkeypatch.setattr(review, "choose", lambda x, given: lengths.add(x.steps) or choose(x, given))
 
     def run(name, steps):
         model = Model()

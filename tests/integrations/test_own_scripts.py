@@ -1,6 +1,5 @@
 """Whole scripts as sites and as ranks, in real processes."""
 
-import json
 import os
 import signal
 import subprocess
@@ -90,21 +89,3 @@ def test_ranks_validate_as_under_ddp_and_share_their_averages_however_they_shard
     coordinator = Coordinator()
     command = [*make_torchrun_command(3), HERE / "state_ranks.py", coordinator.address]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=scale_timeout(90))
-
-
-@pytest.mark.parametrize(
-    ("periods", "expected"),
-    [
-        ((2, 2), [[3, 1, False], [3, 1, False]]),
-        ((2, 3), [[3, 0, True], [2, 2, True]]),
-        ((3, 6), [[2, 0, True], [1, 2, True]]),
-    ],
-)
-def test_fixed_sites_share_a_plateau_only_if_they_step_it_together(periods, expected, tmp_path, request):
-    coordinator = Coordinator()
-    processes = []
-    for site, period in enumerate(periods):
-        command = [sys.executable, HERE / "fixed_plateau.py", str(site), str(period), coordinator.address]
-        processes.append(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE))
-        request.addfinalizer(processes[-1].kill)
-    assert [json.loads(each.communicate(timeout=scale_timeout(60))[0]) for each in processes] == expected

@@ -131,7 +131,7 @@ def test_newcomer_follows_choices_on_which_the_sites_would_disagree(coordinator,
     assert third.membership_log[-1]["contributors"][-1] == "2"
 
 
-def test_loop_without_a_strategy_gets_auto_and_resumes_with_its_choice(coordinator, capsys):
+def test_loop_with_only_a_period_gets_auto_and_resumes_with_its_choice(coordinator, capsys):
     states = {}
 
     def save(replica):

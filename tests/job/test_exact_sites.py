@@ -14,8 +14,12 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.job.tuner import Tuner
+from anabranch.loop import adapters
+from anabranch.loop.arguments import DEFAULT_STRATEGY
 from anabranch.sites import Membership
 from anabranch.sites.protocol import exchange, state_transfer, transfer
+from anabranch.strategies.sync.choice import Choice
 
 schedulefree = pytest.importorskip("schedulefree")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -311,7 +315,7 @@ def test_several_optimizers_share_the_round_of_one_backward_pass(relay, has_two_
 
 
 @pytest.mark.parametrize("options", [{"compress": "powersgd:1"}, {"overlap": True}])
-def test_options_that_need_fixed_sites_are_refused(relay, options):
+def test_options_that_cannot_survive_a_failure_are_refused(relay, options):
     with pytest.raises(UsageError, match=r"powersgd|overlap"):
         Loop().run(relay, "0", **options)
 
@@ -321,3 +325,103 @@ def test_log_joins_the_rounds_of_a_long_job_and_loses_none(relay, monkeypatch):
     first = finish(start_all(relay, [Loop(), Loop()], steps=80, rows=ROWS[:48]))
     assert len(first.rounds) < 20
     assert sum(entry.get("rounds", 1) for entry in first.rounds) == first.rounds[-1]["round"] == 80
+
+
+# The default.
+
+
+def test_exact_step_creates_no_greenlet(relay, monkeypatch):
+    monkeypatch.setattr(adapters, "greenlet", None)
+    for strategy in (DEFAULT_STRATEGY, "allreduce", "auto"):
+        assert len(Loop().run(relay, "0", strategy).batches) == 20
+
+
+def test_default_keeps_the_result_on_a_slow_link_and_says_once_what_auto_would_give(relay, monkeypatch, capsys):
+    site_clock.install(monkeypatch, lambda _: 54)
+    first = finish(start_all(relay, [Loop(), Loop()], DEFAULT_STRATEGY, steps=30))
+    torch.testing.assert_close(first.state, Loop().replay(list_whole_batches(30)).state)
+    assert " ".join(capsys.readouterr().err.split()).count("--strategy auto would give") == 1
+
+
+@pytest.mark.parametrize("has_consent", [False, True])
+def test_stopped_job_keeps_its_strategy_unless_its_user_names_auto(has_consent, relay, monkeypatch, tmp_path):
+    site_clock.install(monkeypatch, lambda _: 54)
+    finish(start_all(relay, [Loop(), Loop()], DEFAULT_STRATEGY, steps=5, out=tmp_path))
+    relay.stop()
+    relay.start()
+    futures = start_all(relay, [Loop(), Loop()], "auto" if has_consent else DEFAULT_STRATEGY, steps=30, out=tmp_path)
+    first = finish(futures, shares_optimizer=False)
+    assert any(x.get("choice", {}).get("every") for x in first.rounds) == has_consent
+
+
+@pytest.mark.parametrize(("is_half", "codecs"), [(False, {"none"}), (True, {"none", "bf16", "int8"})])
+def test_default_takes_a_fine_codec_only_in_half_precision(is_half, codecs, relay, monkeypatch):
+    def train(name):
+        model = nn.Linear(1000, 1000)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        options = {"steps": 14, "split_batches": True, "start_sites": 2} | relay.invite(name)
+        with anabranch.spread(model, optimizer, join=relay.address, **options) as replica:
+            for x in replica.batches(DataLoader(torch.ones(8, 1000), 4)):
+                site_clock.spend(1)
+                with torch.autocast("cpu", enabled=is_half):
+                    model(x).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return [x["choice"] for x in replica.membership_log if "choice" in x]
+
+    site_clock.install(monkeypatch, lambda _: 5)
+    choices, _ = (each.result(scale_timeout(60)) for each in [start(train, name) for name in "01"])
+    assert {each["compress"] for each in choices} <= codecs
+    assert (choices[-1]["compress"] != "none", choices[-1]["every"]) == (is_half, 0)
+
+
+@pytest.mark.parametrize("step", [3, 7, 8, 9, 10, 15])
+def test_newcomer_arrives_before_during_and_after_the_change_to_local_steps(step, relay, monkeypatch):
+    def invite(replica):
+        if replica.steps == step and len(futures) == 2:
+            futures.append(start(newcomer.run, relay, "2", "auto", steps=40))
+            with relay.watch() as hub:
+                wait_until(lambda: hub.job.candidates or hub.job.transfers)
+        time.sleep(0.05 * (len(futures) > replica.size))
+
+    local = Choice(2, 1, 1, "none")
+    monkeypatch.setattr(Tuner, "_review_round", lambda _, commit: local if commit.step >= 7 else None)
+    loops, newcomer, futures = [Loop(before_step=invite), Loop()], Loop(), []
+    futures += start_all(relay, loops, "auto", steps=40)
+    futures[0].result(scale_timeout(60))
+    first = finish(futures, shares_optimizer=False)
+    assert "2" in first.rounds[-1]["contributors"]
+    assert not any(entry["dropped"] for entry in first.rounds)
+    assert any(x.get("choice", {}).get("every") for x in first.rounds)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_default_refuses_a_gan_before_its_first_update(order, relay):
+    model = Model()
+    optimizers = [ADAMW(model.embedding.parameters()), ADAMW([*model.head.parameters(), *model.rare.parameters()])]
+
+    def train():
+        options = {"steps": 4, "split_batches": True} | relay.invite("0")
+        with anabranch.spread(model, optimizers, join=relay.address, **options) as replica:
+            for tokens in replica.batches(DataLoader(ROWS, 12, collate_fn=pad)):
+                for optimizer in optimizers[::order]:
+                    model.zero_grad()
+                    model(tokens).backward(inputs=optimizer.param_groups[0]["params"])
+                    optimizer.step()
+
+    with pytest.raises(UsageError, match=r"(?s)(?=.*local steps).*auto"):
+        train()
+    assert torch.equal(flatten(model), flatten(Model()))
+
+
+def test_site_whose_weights_keep_drifting_leaves_and_the_job_goes_on(relay):
+    def spoil(_):
+        loops[1].model.head.weight.data.add_(0.1)
+
+    loops = [
+        Loop(before_step=lambda x: time.sleep(0.2 * (x.size == 1 and not futures[1].done()))),
+        Loop(before_step=spoil),
+    ]
+    futures = start_all(relay, loops, DEFAULT_STRATEGY, steps=300)
+    assert "auto" in str(futures[1].exception(scale_timeout(60)))
+    assert not any(x.get("choice", {}).get("every") for x in futures[0].result(scale_timeout(60)).rounds)

@@ -48,7 +48,7 @@ class Life:
         return self.runs[-1]
 
     def host(self, *habits, options=(), machine="a", **variables):
-        options = ("--no-check", "--strategy", "allreduce", "--address", self._address, *options)
+        options = ("--no-check", "--address", self._address, *options)
         return self.start(machine, "host", *options, "--", "python", SCRIPT, *habits, **variables)
 
     def train_alone(self, *habits):

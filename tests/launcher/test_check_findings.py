@@ -9,7 +9,7 @@ from launched import HERE, LOOPBACK, PYTHON, make_starter
 from anabranch.cli import check as command
 from anabranch.hosted.check_report import CheckedJob, CheckReport, TimedShare
 from anabranch.launcher.check import CheckFailed, run_check
-from anabranch.launcher.verdict import describe_for_any_link, describe_result, find_result, find_step_kind
+from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
 
 RECIPE = (PYTHON, str(HERE / "checked_recipes.py"))
 LOOP = (PYTHON, str(HERE / "checked_loops.py"))
@@ -216,7 +216,9 @@ def test_first_line_counts_each_cause_that_the_details_name(changes, steps, caus
     ("job", "steps"),
     [
         (CheckedJob(), "exact"),
-        (CheckedJob(may_be_exact=False), "local"),
+        (CheckedJob(may_be_exact=False), "exact"),
+        (CheckedJob(strategy="auto"), "any"),
+        (CheckedJob(may_be_exact=False, strategy="auto"), "local"),
         (CheckedJob(may_be_exact=False, strategy="allreduce"), "exact"),
         (CheckedJob(may_be_exact=False, strategy="allreduce", alternates=True), "local"),
         (CheckedJob(strategy="allreduce", compress="fp4"), "compressed"),
@@ -227,31 +229,31 @@ def test_loop_and_strategy_limit_the_kind_of_step(job, steps):
     assert find_step_kind(job) == steps
 
 
-@pytest.mark.parametrize(("strategy", "may_change"), [("", True), ("auto", True), ("allreduce", False)])
-def test_host_promises_the_same_result_only_while_its_steps_stay_exact(strategy, may_change):
-    first, *details = describe_for_any_link(replace(PASSED, job=CheckedJob(strategy=strategy)))
-    assert first == "The result would be the same on several machines."
-    assert ("--strategy allreduce" in " ".join(details)) == may_change
+@pytest.mark.parametrize(("strategy", "result"), [("", "the same"), ("auto", "close"), ("allreduce", "the same")])
+def test_host_promises_the_same_result_only_if_its_steps_stay_exact(strategy, result):
+    job = CheckedJob(strategy=strategy)
+    assert describe_result(replace(PASSED, job=job), find_step_kind(job))[0].startswith(f"The result would be {result}")
 
 
-def print_answer(monkeypatch, capsys, overlap_seconds, *options):
+def print_answer(monkeypatch, capsys, overlap_seconds, *options, **job):
     """Return the output of `check` for a job of a GPU's size, whose backward pass hides `overlap_seconds`."""
     shares = tuple(TimedShare(count, count, 4 / count + 0.05, overlap_seconds) for count in (1, 2, 4))
-    report = replace(PASSED, job=CheckedJob(40_000_000, 1000, "adamw"), shares=shares)
+    report = replace(PASSED, job=CheckedJob(40_000_000, 1000, "adamw", **job), shares=shares)
     monkeypatch.setattr(command, "run_check", lambda *_, **__: report)
     assert command.main([*options, "--", PYTHON, "-c", "pass"]) == 0
     return capsys.readouterr().out
 
 
-def answer(monkeypatch, capsys, overlap_seconds, *options):
-    return json.loads(print_answer(monkeypatch, capsys, overlap_seconds, "--json", *options))
+def answer(monkeypatch, capsys, overlap_seconds, *options, strategy="auto", **job):
+    return json.loads(print_answer(monkeypatch, capsys, overlap_seconds, "--json", *options, strategy=strategy, **job))
 
 
 @pytest.mark.parametrize("columns", [80, 100])
-def test_answer_qualifies_its_verdict_at_once_and_its_table_fits(columns, monkeypatch, capsys):
+def test_answer_gives_both_speed_ups_at_once_and_its_table_fits(columns, monkeypatch, capsys):
     monkeypatch.setattr(command, "get_terminal_width", lambda: columns)
-    output = print_answer(monkeypatch, capsys, 0.66)
-    assert "The verdict is for exact steps" in output.split("\n\n")[0]
+    output = print_answer(monkeypatch, capsys, 0.0, is_half=True)
+    assert output.startswith("The result would be the same")
+    assert "With --strategy auto, two would be" in " ".join(output.split("\n\n")[0].split())
     assert max(map(len, output.splitlines())) <= columns
     assert ("compressed (int8)" in output) == (columns == 100)
 
@@ -261,7 +263,14 @@ def test_named_link_decides_the_result_and_the_backward_pass_the_kind_of_step(mo
     early, late = (answer(monkeypatch, capsys, seconds, *link) for seconds in (0.66, 0.0))
     assert (early["verdict"], early["result"], early["predictions"][0]["compress"]) == ("same", "close", "int8")
     assert late["predictions"][0]["steps"] == "local"
-    assert answer(monkeypatch, capsys, 0.66)["result"] == "same"
+
+
+@pytest.mark.parametrize(("is_half", "codec"), [(False, "none"), (True, "int8")])
+def test_default_keeps_the_result_on_a_slow_link(is_half, codec, monkeypatch, capsys):
+    figures = answer(monkeypatch, capsys, 0.66, "--upload", "20Mbit/s", strategy="", is_half=is_half)
+    row = figures["predictions"][0]
+    assert (figures["result"], row["compress"], row["auto_steps"]) == ("close" if is_half else "same", codec, "local")
+    assert row["speedup"] < 1 < row["auto_speedup"]
 
 
 def test_link_that_ranks_below_a_slower_one_has_an_explanation(monkeypatch, capsys):

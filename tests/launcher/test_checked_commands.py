@@ -156,6 +156,13 @@ def test_json_has_the_figures_for_the_given_link_and_a_difference_sets_the_exit_
     ]
 
 
+def test_host_refuses_a_gan_without_the_consent_to_local_steps(start):
+    output = " ".join(start("host", *LOOPBACK, "--", *LOOP, "gan").finish(1).split())
+    assert "local steps" in output
+    assert "--strategy auto" in output
+    assert "anabranch join" not in output
+
+
 @pytest.mark.parametrize(
     ("lines", "remedy"),
     [

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from contextlib import closing
 
@@ -145,3 +146,23 @@ def test_trainer_without_checkpoints_continues_at_the_friend(life, name, strateg
     [result] = [json.loads(path.read_text())[name] for path in life.folder.glob("b/**/result-*.json")]
     assert result["steps"] == 400 * (5 if name == "trainer" else 6)
     assert not list(life.folder.glob("b/.anabranch/*/saved"))
+
+
+def test_host_changes_its_running_job_to_auto_for_good(long_life):
+    life = long_life
+    host = life.host()
+    friend = life.start("b", "join", host.read_token(), "--yes")
+    life.await_steps("ab")
+    assert "allreduce" in life.start("a", "status").finish()
+    assert "changes to the strategy auto" in flatten(life.start("a", "host", "--strategy", "auto").finish())
+    wait_until(lambda: all("the job changes to the strategy auto" in flatten(x.output) for x in (host, friend)), 60)
+    host.kill()
+    friend.process.terminate()
+    friend.process.wait(scale_timeout(60))
+    take_over = shlex.split(re.search(r"\n  anabranch (host --take-over .*)", friend.output)[1])
+    for machine, begin in (("b", lambda: life.start("b", *take_over, "--listen", "127.0.0.1:0")), ("a", life.host)):
+        run = begin()
+        life.await_steps(machine)
+        place = machine if machine == "a" else f"b/{next(life.folder.glob('b/job-*')).name}"
+        wait_until(lambda: "allreduce" not in life.start(place, "status").finish(), 60)  # noqa: B023
+        run.kill()

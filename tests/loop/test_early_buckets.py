@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.comm.compression import streamed_mean
-from anabranch.job import checksums, tuner
+from anabranch.job import checksums, review, tuner
 from anabranch.loop.site import early_buckets, exact
 from anabranch.loop.site.backward_clock import measure_overlap
 from anabranch.sites.protocol.exchange import Exchanger
@@ -85,7 +85,8 @@ class Loop:
 @pytest.fixture
 def relay(tmp_path, monkeypatch):
     site_clock.install(monkeypatch)
-    monkeypatch.setattr(tuner, "estimate_round_trip", lambda *_: 0.0)  # A busy machine must not seem distant.
+    for module in (review, tuner):  # A busy machine must not seem distant.
+        monkeypatch.setattr(module, "estimate_round_trip", lambda *_: 0.0)
     coordinator = RelayCoordinator(tmp_path)
     yield coordinator
     coordinator.stop()

@@ -379,8 +379,8 @@ def visitors():
     assert result(stayer) > (0 if IS_RELAYED else 5)  # The relay needs only one more socket for a visitor.
 
 
-def fixed_sites():
-    """`allreduce` gives the weights of ordinary workers, and ends with an error if a site dies."""
+def exact_sites():
+    """`allreduce` gives the weights of ordinary workers, and goes on if a site dies."""
     generator = torch.Generator().manual_seed(0)
     data = torch.randn(40, 6, generator=generator), torch.randint(2, (40,), generator=generator)
     options = {"test": data, "strategy": "allreduce", "max_steps": 11, "batch_size": 5, "optimizer": "adamw"}
@@ -391,22 +391,21 @@ def fixed_sites():
 
     address = Remote().address
     sites = [fork(lambda n=n: fit(join=address, site=f"{n}/2", min_replicas=2)) for n in range(2)]
-    assert result(sites[0]) == result(sites[1]) == result(fork(lambda: fit(workers=2)))
+    first, second = map(result, sites)
+    assert first == second
+    torch.testing.assert_close(first, result(fork(lambda: fit(workers=2))), rtol=0, atol=1e-12)
 
     def loop(coordinator, site, fault):
         hook = lambda replica: fault and site == 1 and replica.steps == 5 and die()  # noqa: E731
-        try:
-            replica = train(coordinator, site, "allreduce", every=None, before_step=hook)
-        except CommunicationError:
-            return "lost"
-        return replica.rank, replica.weights.tolist()
+        replica = train(coordinator, site, "allreduce", every=None, before_step=hook, min_replicas=1, start_sites=2)
+        return replica.steps, replica.weights.tolist()
 
     coordinator = Remote()
     first, second = map(result, [fork(loop, coordinator, site, False) for site in range(2)])
-    assert (first[0], second[0], first[1]) == (0, 1, second[1])
+    assert first == second
     coordinator = Remote()
     fork(loop, coordinator, 1, True)
-    assert result(fork(loop, coordinator, 0, True)) == "lost"
+    assert result(fork(loop, coordinator, 0, True))[0] == first[0]
 
 
 def lost_worker():

@@ -27,7 +27,7 @@ import anabranch
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, DivergedError, UsageError
 from anabranch.job import opening
-from anabranch.job.shared_settings import list_elastic_strategies
+from anabranch.job.shared_settings import list_site_strategies
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
@@ -143,7 +143,7 @@ def test_loop_that_ends_within_its_first_round_gets_a_notice(sites, every, notic
 
 @pytest.mark.core
 def test_strategies_declare_whether_their_sites_may_change():
-    assert list_elastic_strategies() == ELASTIC
+    assert set(list_site_strategies()) == {"auto", "allreduce", *ELASTIC}
 
 
 @pytest.mark.parametrize("declares", [False, True])
@@ -642,8 +642,6 @@ def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
     ("strategy", "options", "message"),
     [
         ("gossip", {"survive": True}, "cannot lose or gain a site"),
-        ("allreduce", {"survive": True}, "cannot lose or gain a site"),
-        ("allreduce", {"store": "127.0.0.1:1"}, "Set min_sites"),
         ("averaging", {"survive": True, "steps_per_epoch": 4}, "Set every"),
         ("diloco --compress powersgd:2", {"survive": True}, "another codec"),
         ("diloco", {"survive": True, "store": "127.0.0.1:1"}, "Remove survive"),
@@ -652,7 +650,7 @@ def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
         ("diloco", {"store": "127.0.0.1:1", "site": "a b"}, "letters, digits"),
         ("diloco", {"store": "127.0.0.1:1", "min_replicas": 0}, "at least 1"),
         ("diloco", {"store": "127.0.0.1:1", "backend": "mpi"}, "Remove backend"),
-        ("allreduce", {"store": "https://127.0.0.1:1", "overlap": True}, "sends after the backward pass"),
+        ("allreduce", {"store": "https://127.0.0.1:1", "overlap": True}, "Remove overlap"),
         ("diloco", {"store": "https://127.0.0.1:1"}, "needs a token.*ANABRANCH_TOKEN"),
         ("diloco", {"store": "http://127.0.0.1:1"}, "https://HOST:PORT, HOST:PORT"),
         ("diloco", {"store": "127.0.0.1:1", "token": "any"}, "neither authenticated nor encrypted. Add https://"),

@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 SCENARIOS = ["undisturbed", "kill_in_exchange", "kill_shard_in_exchange", "kill_ddp_rank_in_exchange"]
 SCENARIOS += ["kill_before_vote", "freeze", "kill_in_join"]
 SCENARIOS += ["visitors"] if Path("/proc/self/task").exists() else []
-CASES = [pytest.param(name, "direct", marks=pytest.mark.core) for name in [*SCENARIOS, "fixed_sites", "lost_worker"]]
+CASES = [pytest.param(name, "direct", marks=pytest.mark.core) for name in [*SCENARIOS, "exact_sites", "lost_worker"]]
 UNEQUAL = ["unequal_sizes", "unequal_sizes_with_codecs", "return_with_another_size", "unequal_newcomers_catch_up"]
 CASES += [(name, path) for name in UNEQUAL for path in ("direct", "relay")]
 CASES += [(name, "relay") for name in SCENARIOS]

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from anabranch.job.advice import explain_no_gain
-from anabranch.job.tuner import Review, Sample, measure_round
+from anabranch.job.review import Review, Sample, measure_round
 from anabranch.optim import DEFAULT_RULE
 from anabranch.sites import Arrival
 from anabranch.strategies.registry.parser import parse_strategy

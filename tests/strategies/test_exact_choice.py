@@ -5,7 +5,7 @@ from itertools import groupby
 
 import pytest
 
-from anabranch.job.tuner import Review, Sample, estimate_round_trip, measure_round
+from anabranch.job.review import Review, Sample, estimate_round_trip, measure_round
 from anabranch.sites.log.verdicts import Arrival, weigh_updates
 from anabranch.strategies.sync.choice import (
     Choice,

@@ -15,9 +15,9 @@ import anabranch
 from anabranch.data import DataRecord, as_dataset, compute_fingerprint, load
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.errors import DataError, UsageError
-from anabranch.job.shared_settings import list_elastic_strategies
+from anabranch.job.shared_settings import list_site_strategies
 from anabranch.sites import LOCAL, JobDefinition
-from anabranch.strategies.registry.catalogue import CATALOGUE
+from anabranch.strategies.registry.catalogue import find
 from anabranch.training.config.kinds import JOB_OPTIONS, PUBLISHED_OPTIONS, SITE_OPTIONS
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.joining.adopting import adopt_options, read_job_options
@@ -32,7 +32,7 @@ def test_every_option_is_declared_once_as_the_jobs_or_the_sites():
 
 
 def test_every_option_of_a_strategy_for_sites_is_published_or_the_sites():
-    names = {name for strategy in (*list_elastic_strategies(), "allreduce") for name in CATALOGUE[strategy].takes}
+    names = {name for strategy in list_site_strategies() for name in find(strategy).takes}
     assert names - set(PUBLISHED_OPTIONS) == {"offload"}
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from anabranch.errors import DataError, flag
 from anabranch.types import Batch
+from anabranch.utils.memory import is_out_of_memory
 
 Array = npt.NDArray[Any]
 ImageShape = tuple[int, int] | None
@@ -111,7 +112,12 @@ def tensor_to_device(x: Tensor, device: torch.device) -> Tensor:
     """Move `x` to `device`. Copies from the CPU to a GPU use pinned memory and do not block."""
     if device.type != "cuda" or x.device.type != "cpu":
         return x.to(device)
-    return x.pin_memory().to(device, non_blocking=True)
+    try:
+        x = x.pin_memory()
+    except RuntimeError as error:
+        if not is_out_of_memory(error):  # A job's buckets may have taken the last pinned memory.
+            raise
+    return x.to(device, non_blocking=True)
 
 
 def batch_to_device(batch: Batch, device: torch.device) -> Batch:

@@ -154,7 +154,7 @@ class TrainerAdapter(Adapter):
         has_batch = isinstance(getattr(getattr(self._loader, "batch_sampler", None), "batch_size", None), int)
         batch = getattr(self._loader, "total_batch_size", None) if has_batch else None
         examples = min(batch or math.inf, args.train_batch_size * args.world_size) * args.gradient_accumulation_steps
-        return SiteOffer(length, int(examples), self._processor)
+        return SiteOffer(length, int(examples), self._processor, is_half=bool(args.bf16 or args.fp16))
 
     def read_state(self, rank: int) -> bytes | None:
         path = get_state_path(self.checkpoint, rank) if self.checkpoint else None

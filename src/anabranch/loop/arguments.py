@@ -33,6 +33,7 @@ from anabranch.strategies.registry.field_names import PRIOR_KEYWORDS, report_yie
 from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, split_keywords
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.imports import is_import_path
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import to_standard_name
 
@@ -60,6 +61,8 @@ def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
 
         @wraps(function)
         def call(*args: Any, **keywords: Any) -> Any:
+            if is_hosted() and not receivers:
+                _check_call(signature, args, keywords)
             strategy = signature.bind_partial(*args, **keywords).arguments.get("strategy")
             with using_python_option_names():
                 for name in _find_field_keywords(strategy, keywords, names - PRIOR_KEYWORDS):
@@ -71,6 +74,14 @@ def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
         return cast(F, call)
 
     return decorate
+
+
+def _check_call(signature: inspect.Signature, args: Sequence[Any], keywords: Mapping[str, Any]) -> None:
+    """Raise a `UsageError` for a wrong call of `spread`, which the launcher shows without a traceback."""
+    try:
+        signature.bind(*args, **keywords)
+    except TypeError as error:
+        raise UsageError(f"The call of spread is wrong: {error}. Write: spread(model, optimizer)") from None
 
 
 def _find_field_keywords(strategy: Any, keywords: Mapping[str, Any], yielding: Collection[str]) -> list[str]:

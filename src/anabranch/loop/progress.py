@@ -193,6 +193,11 @@ class LoopProgress:
         for plateau, state in zip(self._plateaus, place.get("plateaus", ()), strict=False):
             self.passes.defer(partial(plateau.follow, state))
 
+    def expect_half_precision(self) -> None:
+        """Note that the loop computes in half precision, which allows a job its fine codecs."""
+        if (site := self._setup.site_loop) and site.precision:
+            site.precision.is_half = True
+
     # The length.
 
     def confirm_entry(self) -> None:

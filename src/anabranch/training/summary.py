@@ -97,7 +97,7 @@ def write_results(
         "not_used": list(preparation.notes) if preparation else [],
         "class_names": list(preparation.class_names) if preparation else [],
         "model": config.model.model,
-        "strategy": to_plain(config.parallel.strategy),
+        "strategy": (scores or {}).get("strategy") or to_plain(config.parallel.strategy),  # A site knows its job's.
         "finetune_strategy": config.finetuning.finetune_strategy,
         "every": config.parallel.every,
         "compress": config.parallel.explicit_strategy_options().get("compress"),

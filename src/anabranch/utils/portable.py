@@ -1,6 +1,7 @@
 """The portable path for accelerators other than CUDA, such as Apple's MPS and Intel's XPU.
 
 It asks nothing of the device but tensors and their operators: no float64, pinned memory, streams or addresses.
+Its host buffers also serve CUDA, for which they are pinned.
 """
 
 import math

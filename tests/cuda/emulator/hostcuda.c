@@ -30,7 +30,10 @@ static int find(const char *p) {
   return -1;
 }
 int cudaMalloc(void **out, size_t size) { return allocate(out, size, current); }
-int cudaHostAlloc(void **out, size_t size, unsigned flags) { return allocate(out, size, -1); }
+int cudaHostAlloc(void **out, size_t size, unsigned flags) {
+  char *limit = getenv("PINNED_LIMIT");  // in bytes, as under WSL
+  return limit && hostcuda_pinned_bytes + size > atol(limit) ? cudaErrorMemoryAllocation : allocate(out, size, -1);
+}
 int cudaFree(void *p) {
   int n = find(p);
   if (n < 0) return 0;
@@ -65,11 +68,14 @@ int cudaGetDeviceProperties(struct cudaDeviceProp *p, int device) {
 int cudaDeviceGetStreamPriorityRange(int *least, int *greatest) { *least = 0, *greatest = -5; return 0; }
 int cudaStreamCreateWithPriority(void **out) { *out = malloc(16); return 0; }
 int cudaEventCreateWithFlags(void **out) { *out = malloc(16); return 0; }
-int cudaEventElapsedTime(float *milliseconds) { *milliseconds = 1; return 0; }
+double hostcuda_milliseconds;  // the devices' clock, which only a test moves
+int cudaEventRecord(double *event) { *event = hostcuda_milliseconds; return 0; }
+int cudaEventRecordWithFlags(double *event) { return cudaEventRecord(event); }
+int cudaEventElapsedTime(float *milliseconds, double *start, double *end) { *milliseconds = *end - *start; return 0; }
 int cudaDeviceCanAccessPeer(int *can) { *can = 0; return 0; }
 int cudaStreamIsCapturing(void *stream, int *status) { *status = 0; return 0; }
 int cudaStreamGetCaptureInfo(void *stream, int *status) { *status = 0; return 0; }
-const char *cudaGetErrorString(int error) { return "hostcuda"; }
+const char *cudaGetErrorString(int error) { return error == cudaErrorMemoryAllocation ? "out of memory" : "hostcuda"; }
 int cuDevicePrimaryCtxGetState(int device, unsigned *flags, int *active) { *active = hostcuda_contexts >> device & 1; return 0; }
 int cuCtxGetCurrent(void **out) { *out = &hostcuda_contexts; return 0; }
 static int launch(void) {
@@ -188,7 +194,7 @@ int ncclRecv(char *x, size_t count, int type, int peer, Comm *c) { return pass(x
 
 #define SUCCEED(name) int name(void) { return 0; }
 SUCCEED(cudaGetLastError) SUCCEED(cudaPeekAtLastError) SUCCEED(cudaDeviceSynchronize) SUCCEED(cudaStreamSynchronize)
-SUCCEED(cudaStreamQuery) SUCCEED(cudaStreamWaitEvent) SUCCEED(cudaEventRecord) SUCCEED(cudaEventRecordWithFlags)
+SUCCEED(cudaStreamQuery) SUCCEED(cudaStreamWaitEvent)
 SUCCEED(cudaEventQuery) SUCCEED(cudaEventSynchronize) SUCCEED(cudaEventDestroy) SUCCEED(cudaStreamDestroy)
 SUCCEED(cudaThreadExchangeStreamCaptureMode) SUCCEED(ncclGroupStart) SUCCEED(ncclGroupEnd) SUCCEED(ncclCommFinalize)
 SUCCEED(ncclCommDestroy) SUCCEED(ncclCommAbort)

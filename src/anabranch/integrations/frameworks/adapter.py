@@ -23,6 +23,7 @@ class SiteOffer(NamedTuple):
         processor: Its tokenizer or processor, which must be that of the other sites.
         averages: The moving averages that it keeps of the module.
         reloads: Whether it makes new loaders for later epochs, whose lengths it does not know yet.
+        is_half: Whether its settings ask for half precision. A compiled model does not show that.
     """
 
     length: Length
@@ -30,6 +31,7 @@ class SiteOffer(NamedTuple):
     processor: object = None
     averages: Sequence[nn.Module] = ()
     reloads: bool = False
+    is_half: bool = False
 
 
 class Adapter(ABC):

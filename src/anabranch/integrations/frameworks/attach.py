@@ -64,6 +64,8 @@ def _attach(adapter: Adapter, settings: Settings) -> Attachment:
         progress = get_progress(attachment.replica) if job else None
         adapter.patch(attachment, progress)
         if job and progress:
+            if offer.is_half:
+                progress.expect_half_precision()
             if progress.split:
                 progress.confirm_entry()
                 adapter.take_share(attachment, job, progress.split)

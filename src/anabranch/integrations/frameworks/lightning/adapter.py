@@ -54,7 +54,11 @@ class LightningAdapter(Adapter):
         examples = batch and batch * trainer.accumulate_grad_batches * trainer.world_size
         averages = [each for each in map(find_averaged_model, trainer.callbacks) if each is not None]
         return SiteOffer(
-            _measure_length(trainer), examples, averages=averages, reloads=trainer.reload_dataloaders_every_n_epochs > 0
+            _measure_length(trainer),
+            examples,
+            averages=averages,
+            reloads=trainer.reload_dataloaders_every_n_epochs > 0,
+            is_half="16" in str(trainer.precision),
         )
 
     def read_state(self, rank: int) -> bytes | None:
