@@ -234,7 +234,8 @@ def fit(
         start_sites: Number of sites for which the job waits at its start. It then continues with `min_sites`.
         split_batches: Whether the sites or workers divide each batch by their speeds. The first site's batch is then
             the job's, and at a later site `batch_size` only limits what it computes at once. Default: a job with auto
-            does so if its second site has the same examples and names no batch.
+            or without a strategy does so, unless its first site has a name like "1/2". Without a strategy, it then
+            takes exact steps.
         deadline: Seconds after which a slow site ends its round with the steps taken so far. Default: no limit.
         partitioned: Whether each rank passes only its own shard as `data`. Otherwise every rank passes the full
             dataset, which is divided among the workers.
