@@ -40,7 +40,9 @@ class Run:
 
     def read_token(self):
         self.await_text("  anabranch join ")
-        return re.search(r"  anabranch join (\S+)\n", self.output)[1]
+        pattern = re.compile(r"  anabranch join (\S+)\n")
+        wait_until(lambda: pattern.search(self.output))  # The line's end may be written separately.
+        return pattern.search(self.output)[1]
 
     def finish(self, code=0):
         """Wait for the exit `code`, and return the output."""
