@@ -133,7 +133,7 @@ def test_job_at_a_coordinator_elsewhere_outlives_the_host(start, tmp_path):
         token = start("invite", name, "--keys", "keys", "--address", address, place="hub").finish()
         (tmp_path / f"{name}.token").write_text(token)
     loop = (*LOOP, "--epochs", "40")
-    host = start("host", "--token-file", "../east.token", "--start-sites", "2", "--", *loop)
+    host = start("host", "--token-file", "../east.token", "--start-sites", "2", "--strategy", "auto", "--", *loop)
     friend = start("join", "../west.token", "--", *loop, place="friend")
     host.await_text("the job has chosen")
     host.process.send_signal(signal.SIGINT)
