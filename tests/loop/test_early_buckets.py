@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.comm.compression import streamed_mean
 from anabranch.job import checksums, review, tuner
-from anabranch.loop.site import early_buckets, exact
+from anabranch.loop.site import backward_clock, exact
 from anabranch.loop.site.backward_clock import measure_overlap
 from anabranch.sites.protocol.exchange import Exchanger
 from anabranch.sites.system import System
@@ -314,6 +314,6 @@ def test_steady_step_starts_no_thread_and_allocates_nothing_large(relay, monkeyp
     ids=["even", "all at the end", "one unused", "in the wrong order"],
 )
 def test_overlap_is_the_sending_that_the_order_of_the_gradients_allows(times, expected, monkeypatch):
-    monkeypatch.setattr(early_buckets, "_NEARLY_HIDDEN", 1 / 3)
+    monkeypatch.setattr(backward_clock, "_NEARLY_HIDDEN", 1 / 3)
     spans = [slice(x * 10**9, (x + 1) * 10**9) for x in range(4)]
     assert measure_overlap(spans, times, 4) == pytest.approx(expected, abs=0.01)
