@@ -178,9 +178,10 @@ def test_only_a_lasting_slowdown_gets_the_warning(coordinator, monkeypatch, recw
     assert [each.filename for each in given] == ["<anabranch>"] * notices
 
 
-def test_sites_without_a_strategy_learn_and_store_their_choice(coordinator, tmp_path):
+def test_sites_of_auto_learn_and_store_their_choice(coordinator, tmp_path):
     def fit(site):
         options = {"join": coordinator.address, "site": site, "min_sites": 2, **coordinator.invite_by_file(site)}
+        options["strategy"] = "auto"
         return anabranch.fit("mlp", "digits", epochs=3, out=tmp_path / site, threads=1, progress=False, **options)
 
     east, west = (each.result(scale_timeout(100)) for each in [start(fit, "east"), start(fit, "west")])

@@ -10,7 +10,6 @@ from torch import Tensor
 
 from anabranch.errors import DataError, flag
 from anabranch.types import Batch
-from anabranch.utils.memory import is_out_of_memory
 
 Array = npt.NDArray[Any]
 ImageShape = tuple[int, int] | None
@@ -115,6 +114,8 @@ def tensor_to_device(x: Tensor, device: torch.device) -> Tensor:
     try:
         x = x.pin_memory()
     except RuntimeError as error:
+        from anabranch.utils.memory import is_out_of_memory
+
         if not is_out_of_memory(error):  # A job's buckets may have taken the last pinned memory.
             raise
     return x.to(device, non_blocking=True)

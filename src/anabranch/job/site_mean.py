@@ -40,8 +40,11 @@ class RoundRunner(Protocol):
     ) -> Round:
         """Start a round for the update `x` of the weights in `span`."""
 
-    def finish_round(self, pending: Round) -> tuple[Any, float]:
+    def wait_for_commit(self, pending: Round) -> tuple[Any, float]:
         """Return the result of a round, and the mean weight of its members."""
+
+    def accept_round(self, pending: Round, weight: float) -> None:
+        """Follow a committed round with that mean `weight`."""
 
     def end_mean(self, mean: Tensor, span: range) -> None:
         """Note the `mean` update of the weights in `span`, whose round has just finished."""

@@ -1,12 +1,14 @@
-"""Validation of the arguments of `spread`."""
+"""The arguments of `spread`: their validation, and what they ask for until a site has adopted its job's options."""
 
 import inspect
 import json
+import os
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import wraps
 from pkgutil import resolve_name
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from torch import nn
 from torch.optim import SGD, Optimizer
@@ -30,7 +32,13 @@ from anabranch.strategies.registry.declaration import (
     rule_of,
 )
 from anabranch.strategies.registry.field_names import PRIOR_KEYWORDS, report_yielded
-from anabranch.strategies.registry.parser import StrategyLike, parse_strategy, split_keywords
+from anabranch.strategies.registry.parser import (
+    ParsedStrategy,
+    StrategyLike,
+    parse_strategy,
+    split_keywords,
+    to_option_arguments,
+)
 from anabranch.utils.fields import DefaultStr
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.launch_info import is_hosted
@@ -46,6 +54,8 @@ YIELDED_STEPS = "yielded steps"
 TRAINING_NUMBER = "the number of this training in the program"
 """The entry of `agree` that tells the later jobs of a launched command from its first."""
 F = TypeVar("F", bound=Callable[..., Any])
+if TYPE_CHECKING:
+    from anabranch.loop.plan import LoopPlan
 
 
 def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
@@ -114,10 +124,10 @@ def _find_field_keywords(strategy: Any, keywords: Mapping[str, Any], yielding: C
 def list_options(strategy: Any) -> dict[str, object]:
     """Return the name of `strategy` and its options that affect the result, as plain values."""
     options: dict[str, object] = {"strategy": catalogue.name_of(strategy) or type(strategy).__name__}
-    for field in fields(strategy) if is_dataclass(strategy) else ():
-        if field.name not in ("rule", "offload", "overlap"):
-            value = getattr(strategy, field.name)
-            options[to_standard_name(field.name)] = json.loads(json.dumps(value if is_plain_value(value) else "..."))
+    for each in fields(strategy) if is_dataclass(strategy) else ():
+        if each.name not in ("rule", "offload", "overlap"):
+            value = getattr(strategy, each.name)
+            options[to_standard_name(each.name)] = json.loads(json.dumps(value if is_plain_value(value) else "..."))
     return options
 
 
@@ -259,3 +269,147 @@ def resolve_strategy(argument: StrategyLike, options: Mapping[str, Any], steps_p
             "steps."
         )
     return strategy
+
+
+@dataclass(frozen=True)
+class SiteOptions:
+    """The arguments of `anabranch.spread` that let workers fail and join. It documents all but the last ones.
+
+    Attributes:
+        strategy: The strategy that the user has given to the launcher.
+        job: The options of the job that a hosted site is about to join, as far as it knows those.
+        has_waited: Whether it has just had those from the job itself, and so needs no turn in the lobby.
+    """
+
+    survive: bool = False
+    store: Any = None
+    token: str | None = field(default=None, repr=False)
+    token_file: str | os.PathLike[str] | None = None
+    site: str | None = None
+    min_sites: int | None = None
+    start_sites: int | None = None
+    deadline: float | None = None
+    examples_per_step: int | None = None
+    split_batches: bool | None = None
+    max_share: float | None = None
+    strategy: str | None = None
+    job: Mapping[str, Any] = field(default_factory=dict)
+    has_waited: bool = False
+
+    @classmethod
+    def from_keywords(cls, keywords: Mapping[str, Any]) -> "SiteOptions":
+        """Return the options among the `keywords` of a call of `spread`."""
+        if keywords.get("store") is not None and keywords.get("join") is not None:
+            raise UsageError("join and store are two names of one argument. Remove one of them.")
+        values = {name: keywords[name] for name in _KEYWORDS if keywords.get(name) is not None}
+        return cls(**{"store": keywords.get("join"), **values})
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether the loop is one of several sites that may fail and join."""
+        return self.survive or self.store is not None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no option is set that only a site can use."""
+        others = (self.token, self.site, self.start_sites, self.min_sites, self.deadline, self.examples_per_step)
+        return not self.has_sites and all(value is None for value in others)
+
+    def complete(self, launcher: "SiteOptions") -> "SiteOptions":
+        """Return these options, with those of the `launcher` for what the script has left out."""
+        own = {name: value for name in _KEYWORDS if (value := getattr(self, name)) is not None}
+        if self.token is not None:
+            own["token_file"] = self.token_file
+        if self.examples_per_step is not None:  # It counts the batch that each site adds.
+            own["split_batches"] = self.split_batches
+        return replace(launcher, **own)
+
+
+_KEYWORDS = [each.name for each in fields(SiteOptions) if each.name not in ("strategy", "job", "has_waited")]
+
+
+class Resolved(NamedTuple):
+    """A `strategy`, and the options that it has `adopted` from its job.
+
+    If it `keeps_exact`, it is `auto` without the user's consent to a close result.
+    """
+
+    strategy: Strategy
+    keeps_exact: bool = False
+    adopted: Mapping[str, Any] = {}
+
+
+@dataclass(frozen=True)
+class StrategyRequest:
+    """The arguments of `spread` that describe its strategy. `parameters` are the names of all others."""
+
+    strategy: StrategyLike
+    options: Mapping[str, Any] = field(default_factory=dict)
+    steps_per_epoch: int | None = None
+    parameters: Collection[str] = ()
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the script has named no strategy."""
+        return isinstance(self.strategy, DefaultStr)
+
+    def resolve(self, site: SiteOptions, plan: "LoopPlan | None" = None, workers: int = 1) -> Resolved:
+        """Return the strategy of a loop with those `site` options, fitted to any `plan` of that many `workers`."""
+        named = self._name(site)
+        parsed = parse_strategy(named, self.options, parameters=self.parameters)
+        chosen = plan.choose_options(parsed, workers) if plan else {}
+        adopted = _list_adopted(parsed, chosen, site.job)
+        if adopted:  # They come from another machine. As text, their types are checked.
+            text = format_strategy(parsed.name, chosen | adopted)
+            strategy = resolve_strategy(text, parsed.options, self.steps_per_epoch)
+        else:
+            strategy = resolve_strategy(named, {**self.options, **chosen}, self.steps_per_epoch)
+        return Resolved(strategy, self._keeps_exact(site, strategy), adopted)
+
+    def _name(self, site: SiteOptions) -> StrategyLike:
+        if not self.is_default:
+            return self.strategy
+        if site.strategy:
+            return site.strategy
+        name = site.job.get("strategy")
+        if name == AUTO or name in catalogue.CATALOGUE:  # Any other name could be the path of code to import.
+            return str(name)
+        return AUTO if site.has_sites and not self._suits_allreduce(site) else self.strategy
+
+    def _suits_allreduce(self, site: SiteOptions) -> bool:
+        """Return whether the sites meet directly, add their batches, and always wait for a given number."""
+        from anabranch.sites import is_relay_address  # A loop without sites loads none of that package.
+
+        if site.store is None or is_relay_address(site.store) or site.split_batches:
+            return False
+        has_number = site.min_sites is not None and site.start_sites is None and site.deadline is None
+        return has_number and self.options.keys() <= catalogue.find("allreduce").takes.keys()
+
+    def _keeps_exact(self, site: SiteOptions, strategy: Strategy) -> bool:
+        if not site.split_batches or catalogue.name_of(strategy) != AUTO:
+            return False
+        if any(getattr(strategy, name) is not None for name in OF_LOCAL_STEPS):
+            return False
+        if site.job and not site.strategy:
+            return bool(site.job.get("keeps_exact"))
+        return self.is_default and not site.strategy
+
+
+def format_strategy(name: str, options: Mapping[str, Any]) -> str:
+    """Return the strategy `name` with those `options`, as it is written after `--strategy`."""
+    words = [word for option, x in options.items() for word in to_option_arguments(to_standard_name(option), x)]
+    return shlex.join([name, *words])
+
+
+def _list_adopted(parsed: ParsedStrategy, chosen: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `job`'s values for the options that the user has left out, where this site would have others."""
+    if job.get("strategy") != parsed.name:  # There is no job, or admission names the difference.
+        return {}
+    from anabranch.job.shared_settings import list_strategy_values  # It loads the package `sites`.
+
+    strategy = parsed.make(DEFAULT_RULE)
+    if strategy is parsed.user_strategy:  # An object has all of its options.
+        return {}
+    own = list_strategy_values(strategy) | dict(chosen)
+    unset = sorted(parsed.capabilities.takes.keys() - {*parsed.options, "offload"})
+    return {name: job[name] for name in unset if job.get(name) not in (None, own.get(name))}

@@ -22,6 +22,9 @@ from anabranch.errors import UsageError, using_python_option_names
 from anabranch.loop.arguments import (
     DEFAULT_STRATEGY,
     YIELDED_STEPS,
+    Resolved,
+    SiteOptions,
+    StrategyRequest,
     check_examples,
     check_optimizers,
     check_split,
@@ -38,8 +41,6 @@ from anabranch.loop.ranks.connection import (
     open_spread_session,
 )
 from anabranch.loop.saving.state import STATE_FORMAT as STATE_FORMAT
-from anabranch.loop.site_options import SiteOptions
-from anabranch.loop.strategy_request import Resolved, StrategyRequest
 from anabranch.loop.wrappers import (
     NoSyncHook,
     check_module,

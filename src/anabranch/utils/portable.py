@@ -10,8 +10,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from anabranch.utils.memory import is_out_of_memory
-
 UNRESTRICTED_TYPES = {"cpu", "cuda", "meta"}
 
 _unpinnable_sizes = set[int]()
@@ -79,6 +77,8 @@ def allocate_on_host(shape: Sequence[int], dtype: torch.dtype, *, for_device: to
         try:
             return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
         except RuntimeError as error:
+            from anabranch.utils.memory import is_out_of_memory
+
             if not is_out_of_memory(error):
                 raise
             _unpinnable_sizes.add(size)  # Each further attempt would wait for the device.

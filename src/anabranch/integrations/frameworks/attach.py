@@ -23,9 +23,9 @@ from anabranch.integrations.frameworks.attachment import (
 )
 from anabranch.integrations.frameworks.ddp_sites import find_site
 from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.loop.arguments import SiteOptions
 from anabranch.loop.handle import get_progress
 from anabranch.loop.interface import spread
-from anabranch.loop.site_options import SiteOptions
 from anabranch.loop.wrappers import unwrap_optimizers
 from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice

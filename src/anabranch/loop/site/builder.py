@@ -32,7 +32,14 @@ from anabranch.job.shared_settings import (
     needs_equal_sites,
 )
 from anabranch.job.site_state import SiteState
-from anabranch.loop.arguments import TRAINING_NUMBER, check_examples, check_optimizers
+from anabranch.loop.arguments import (
+    TRAINING_NUMBER,
+    Resolved,
+    SiteOptions,
+    StrategyRequest,
+    check_examples,
+    check_optimizers,
+)
 from anabranch.loop.averages import Averages
 from anabranch.loop.plan import LoopPlan
 from anabranch.loop.ranks.connection import find_timeout
@@ -41,8 +48,6 @@ from anabranch.loop.site.exact import describe_optimizers
 from anabranch.loop.site.generators import SiteGenerators
 from anabranch.loop.site.precision import PrecisionWatch
 from anabranch.loop.site.site_loop import UserSiteLoop
-from anabranch.loop.site_options import SiteOptions
-from anabranch.loop.strategy_request import Resolved, StrategyRequest
 from anabranch.loop.workers import is_tensor_parallel
 from anabranch.loop.wrappers import find_ddp_group
 from anabranch.models.flat import trained_parameters

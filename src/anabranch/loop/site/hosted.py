@@ -11,11 +11,9 @@ from torch import nn
 
 from anabranch.errors import UsageError
 from anabranch.hosted.site import HostedSite, process
-from anabranch.loop.arguments import TRAINING_NUMBER
+from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
 from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop, watch_hosted_training
 from anabranch.loop.saving.site_copy import SiteCopy
-from anabranch.loop.site_options import SiteOptions
-from anabranch.loop.strategy_request import Resolved, StrategyRequest, format_strategy
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry import catalogue

@@ -38,7 +38,6 @@ from anabranch.strategies.runtime.monitor import (
 )
 from anabranch.strategies.runtime.roles import Role, TensorRoles
 from anabranch.strategies.runtime.shard import Shard, StepMap
-from anabranch.strategies.runtime.sites import Sites
 from anabranch.strategies.runtime.stopping import UNTIL_END, BySteps, EpochLog, ErrorMeasure, Stopping
 from anabranch.strategies.runtime.stopping import Measure as Measure
 from anabranch.strategies.runtime.task_state import (
@@ -55,6 +54,7 @@ from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
     from anabranch.strategies.runtime.epoch_loop import EpochLoop
+    from anabranch.strategies.runtime.sites import Sites
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 
@@ -91,7 +91,7 @@ class Task:
     """
 
     sole_driver: object = None
-    sites: Sites | None = None
+    sites: "Sites | None" = None
 
     def __init__(
         self,

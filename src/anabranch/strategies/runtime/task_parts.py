@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import DivergedError, Interrupted
@@ -12,9 +12,11 @@ from anabranch.strategies.runtime.edits import CallbackEdits
 from anabranch.strategies.runtime.evaluation_weights import EvaluationWeights
 from anabranch.strategies.runtime.monitor import Monitor, NullJournal, TaskState
 from anabranch.strategies.runtime.shard import Shard
-from anabranch.strategies.runtime.sites import Sites
 from anabranch.strategies.runtime.stopping import BySteps, EpochLog
 from anabranch.strategies.runtime.task_state import CheckpointState, Intervals, Tally
+
+if TYPE_CHECKING:
+    from anabranch.strategies.runtime.sites import Sites
 
 
 class TaskInterface(Protocol):
@@ -26,7 +28,7 @@ class TaskInterface(Protocol):
     errors: list[float]
     eval_every: int | None
     is_mid_epoch: bool
-    sites: Sites | None
+    sites: "Sites | None"
 
     @property
     def epoch(self) -> int: ...

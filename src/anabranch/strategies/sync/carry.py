@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -31,7 +31,6 @@ from anabranch.errors import flag
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.runtime.evaluation_weights import overwriting
 from anabranch.strategies.runtime.roles import UPDATE_HALF_APPLIED, UPDATE_IN_FLIGHT, name_fragment
-from anabranch.strategies.runtime.sites import RoundMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.strategies.sync.choice import Choice
 from anabranch.strategies.sync.fragments import Fragments, locate_blocks
@@ -41,6 +40,9 @@ from anabranch.strategies.sync.sending import compute_example_weight
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import notice
 from anabranch.utils.zeros import is_zero
+
+if TYPE_CHECKING:
+    from anabranch.strategies.runtime.sites import RoundMean
 
 MAX_LOG = 10_000
 """The entries of a site's membership log in memory, if each step may be a round."""

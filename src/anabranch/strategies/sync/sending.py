@@ -31,12 +31,12 @@ from anabranch.strategies.parameter_server.vectors import (
     sort_factor_slices,
 )
 from anabranch.strategies.registry.declaration import Exchange
-from anabranch.strategies.runtime.sites import RoundMean
 from anabranch.strategies.runtime.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
 
 if TYPE_CHECKING:
+    from anabranch.strategies.runtime.sites import RoundMean
     from anabranch.strategies.sync.balance import LoadBalancer
 
 
