@@ -20,7 +20,7 @@ class StepNotes(NamedTuple):
     Attributes:
         unused: The indices of the parameters without a gradient at any site that counts.
         overflow: Whether a `GradScaler` has found a gradient that is not finite at any site.
-        settings: The numbers that a user's loop may change between steps, such as rates. The oldest site's hold.
+        settings: The numbers that may change between steps, such as rates. The oldest site's hold.
         is_undefined: Whether no site has a finite gradient.
     """
 

@@ -72,7 +72,8 @@ class TaskStepper:
             loss, own = self._compute(batch)
             self._update(*exact.average(own))
             return task.step(loss, batch)
-        own = Contribution(torch.zeros_like(task.objective.weights), StepNotes(), is_counted=False)
+        notes = StepNotes(settings=self._optimizer.list_settings())
+        own = Contribution(torch.zeros_like(task.objective.weights), notes, is_counted=False)
         self._update(*exact.average(own))
         self._optimizer.take_norm()
         task.skip()
@@ -88,12 +89,16 @@ class TaskStepper:
             self._steps.count_items(self._counted.count(batch))
         share = self._steps.share
         examples = len(share.positions) if share and share.has_microbatches else len(batch)  # Those count equally.
-        return loss, Contribution(gradient, StepNotes(objective.unused() or ()), is_counted=True, examples=examples)
+        notes = StepNotes(objective.unused() or (), settings=self._optimizer.list_settings())
+        return loss, Contribution(gradient, notes, is_counted=True, examples=examples)
 
     def _update(self, mean: Tensor | None, notes: StepNotes) -> None:
         if mean is None:
             self._optimizer.advance_step()
             return
         self._optimizer.must_match_other_devices = True
+        # A site with other data has other epochs, so its schedule is only close to that of the oldest.
+        self._optimizer.shared_settings = notes.settings
         self._optimizer.step(mean, notes.unused)
+        self._optimizer.shared_settings = ()
         self._optimizer.must_match_other_devices = False

@@ -64,11 +64,13 @@ class FlatOptimizer:
         rate_factor: A factor on the learning rate of normalized steps. No schedule or checkpoint sees it, and
             the weight decay of a step stays the same.
         must_match_other_devices: Whether other devices take the same step, so that it must not round to bfloat16.
+        shared_settings: Another site's result of `list_settings`, which then holds within an update.
     """
 
     must_match_other_devices = False
     norm_mode: NormMode = "clipped"
     rate_factor = 1.0
+    shared_settings: Sequence[float] = ()
     _norm: Tensor | None = None
     _partition: Partition | None = None  # If it is set, `_weights` and `_sizes` describe only this rank's slice.
 
@@ -181,13 +183,23 @@ class FlatOptimizer:
                 self._norm = norm if self._norm is None else self._norm
             elif self._needs_norm:
                 self._norm = length(gradient)
-            with self._raising_rates():
+            with self._adjusting_rates():
                 self._update(gradient, skip)
         elif self._rule.clip_norm is not None:
             length(gradient)
         self.advance_step()
 
-    def _raising_rates(self) -> AbstractContextManager[None]:
+    def list_settings(self) -> list[float]:
+        """Return the numbers that a schedule may change, such as the rate and the momentum."""
+        from anabranch.optim.group_settings import encode_settings  # Only sites need it.
+
+        return encode_settings(self._optimizers)
+
+    def _adjusting_rates(self) -> AbstractContextManager[None]:
+        if self.shared_settings:  # Exact steps have no rate factor.
+            from anabranch.optim.group_settings import using_settings
+
+            return using_settings(self._optimizers, self.shared_settings)
         if self.rate_factor == 1:
             return nullcontext()
         from anabranch.optim.scaling import raising_rates  # Only split batches need it.

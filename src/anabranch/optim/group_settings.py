@@ -7,6 +7,7 @@ slots, and the list begins with a checksum of each slot's name.
 import math
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import islice
 from numbers import Real
@@ -78,6 +79,16 @@ def iter_differences(optimizers: Sequence[Optimizer], numbers: Sequence[float]) 
             for slot, number in zip(slots, islice(rest, _SLOTS), strict=True):
                 if slot and (local := slot.read(group)) != number and not (math.isnan(local) or math.isnan(number)):
                     yield group, slot, number
+
+
+@contextmanager
+def using_settings(optimizers: Sequence[Optimizer], numbers: Sequence[float]) -> Iterator[None]:
+    """Give the `optimizers` the encoded `numbers` within the context. Their schedules continue from their own."""
+    with ExitStack() as undo:
+        for group, slot, number in list(iter_differences(optimizers, numbers)):
+            undo.callback(group.__setitem__, slot.key, group[slot.key])
+            slot.write(group, number)
+        yield
 
 
 def _list_slots(optimizer: Optimizer) -> list[Slot]:
