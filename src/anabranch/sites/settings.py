@@ -196,10 +196,10 @@ def explain_differences(differences: Mapping[str, str], remedies: Mapping[str, s
     if omitted:
         phrases.append(f"the parameters have {format_count(len(omitted), 'more difference')}")
     general = "Give all sites the same model, strategy and options"
-    advice = [
-        _advise_on_precision(phrase) or next((x for start, x in remedies.items() if name.startswith(start)), general)
-        for name, phrase in differences.items()
-    ]
+    advice = list[str]()
+    for name, phrase in differences.items():
+        remedy = next((text for start, text in remedies.items() if name.startswith(start)), "")
+        advice += [text for text in (_advise_on_precision(phrase), remedy) if text] or [general]
     return ". ".join(["; ".join(phrases), *dict.fromkeys(advice)])
 
 
