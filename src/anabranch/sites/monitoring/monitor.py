@@ -208,8 +208,8 @@ def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[
         options = JobDefinition.parse(definition or "").options
         chosen = parse_choice(choice)
         if chosen.get("every") == 0:  # no local steps
-            has_changed = options.get(KEEPS_EXACT) and not chosen.get(KEEPS_EXACT)
-            chosen = {"strategy": "auto" if has_changed else "allreduce", "compress": chosen.get("compress", "none")}
+            strategy = "allreduce" if chosen.get(KEEPS_EXACT) else "auto"
+            chosen = {"strategy": strategy, "compress": chosen.get("compress", "none")}
         elif chosen:
             chosen["strategy"] = "auto"
         elif options.get(KEEPS_EXACT):
