@@ -84,8 +84,8 @@ class HostOptions(SiteOptions):
     token_file: str | None = plain_option("FILE")
     """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
     strategy: str | None = plain_option("NAME")
-    """Strategy with any options. auto takes local steps on a slow link, with a close result. Default: exact steps.
-    Without COMMAND, auto changes this folder's job, also while that runs."""
+    """Strategy with any options, such as allreduce or diloco. Default: exact steps.
+    auto takes local steps on a slow link, with a close result. Without COMMAND, it changes this folder's job."""
     split_batches: bool | None = None
     """Let the sites divide each batch, so that the same steps end sooner. Otherwise each adds its own. Default: on."""
     check: bool | None = None

@@ -42,7 +42,7 @@ Run a training command as the first site of a job, and print how others join.
   --invite N           number of tokens to print; default: 1
   --send PATH          send that too; --send-nothing keeps all files here
   --start-sites N      wait for that many sites before the first step
-  --strategy NAME      default: auto; allreduce takes only exact steps
+  --strategy NAME      default: exact steps; auto is faster on a slow link
   --token-file FILE    use a coordinator that runs elsewhere
   --no-check           begin a new job without `anabranch check`
   --resume, --new      continue or leave an unfinished job of another command
